@@ -25,75 +25,11 @@ async fn entries(node: &Node) -> Vec<Value> {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn every_change_says_who_made_it_and_from_where() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = start(&dir).await;
     let admin = node.client("ops", &["admin"]).await;
-    let level = json!({ "target": "h2", "level": "debug", "for": "9m" });
-    let changes = [
-        (
-            "PUT",
-            "/v1/buckets/b",
-            json!({ "kind": "lww", "ttl": "1h" }),
-            "defines bucket `b` of kind lww: 3 copies",
-        ),
-        (
-            "POST",
-            "/v1/buckets/b/import?format=ndjson&key=k",
-            json!({ "k": "x" }),
-            "imports into bucket `b`",
-        ),
-        (
-            "DELETE",
-            "/v1/buckets/b",
-            json!(null),
-            "removes bucket `b` with all its data",
-        ),
-        (
-            "POST",
-            "/v1/tokens",
-            json!({ "name": "t", "scopes": ["data"] }),
-            "makes token `t` for data",
-        ),
-        (
-            "DELETE",
-            "/v1/tokens/t",
-            json!(null),
-            "removes token 2, `t`",
-        ),
-        (
-            "PUT",
-            "/v1/users/ann",
-            json!({ "password": "tall ships at dawn", "scopes": ["admin"] }),
-            "sets user `ann`",
-        ),
-        (
-            "PUT",
-            "/v1/users/bob",
-            json!({ "scopes": ["data"] }),
-            "sets user `bob` without a password for data",
-        ),
-        (
-            "PUT",
-            "/v1/users/bob",
-            json!({ "scopes": ["operate"] }),
-            "changes user `bob`: rights from data to operate",
-        ),
-        (
-            "POST",
-            "/v1/sign-in-links",
-            json!({ "user": "bob" }),
-            "makes a one-time sign-in link for user `bob`",
-        ),
-        ("DELETE", "/v1/users/bob", json!(null), "removes user `bob`"),
-        (
-            "POST",
-            "/v1/log-level",
-            level,
-            "logs `h2` at level debug on all nodes until 2",
-        ),
-    ];
+    let changes = audited_changes();
     for (method, path, document, _) in &changes {
         let body = if document.is_null() {
             String::new()
@@ -173,6 +109,79 @@ async fn every_change_says_who_made_it_and_from_where() {
         (&first["next"], &rest["next"], &rest["entries"][0]),
         (&json!(4), &json!(null), &told[4])
     );
+    assert_access_chain(&node, &told).await;
+    assert_bad_queries_are_refused(&node).await;
+}
+
+/// Method, path, document and the start of the audit entry.
+fn audited_changes() -> [(&'static str, &'static str, Value, &'static str); 11] {
+    let level = json!({ "target": "h2", "level": "debug", "for": "9m" });
+    [
+        (
+            "PUT",
+            "/v1/buckets/b",
+            json!({ "kind": "lww", "ttl": "1h" }),
+            "defines bucket `b` of kind lww: 3 copies",
+        ),
+        (
+            "POST",
+            "/v1/buckets/b/import?format=ndjson&key=k",
+            json!({ "k": "x" }),
+            "imports into bucket `b`",
+        ),
+        (
+            "DELETE",
+            "/v1/buckets/b",
+            json!(null),
+            "removes bucket `b` with all its data",
+        ),
+        (
+            "POST",
+            "/v1/tokens",
+            json!({ "name": "t", "scopes": ["data"] }),
+            "makes token `t` for data",
+        ),
+        (
+            "DELETE",
+            "/v1/tokens/t",
+            json!(null),
+            "removes token 2, `t`",
+        ),
+        (
+            "PUT",
+            "/v1/users/ann",
+            json!({ "password": "tall ships at dawn", "scopes": ["admin"] }),
+            "sets user `ann`",
+        ),
+        (
+            "PUT",
+            "/v1/users/bob",
+            json!({ "scopes": ["data"] }),
+            "sets user `bob` without a password for data",
+        ),
+        (
+            "PUT",
+            "/v1/users/bob",
+            json!({ "scopes": ["operate"] }),
+            "changes user `bob`: rights from data to operate",
+        ),
+        (
+            "POST",
+            "/v1/sign-in-links",
+            json!({ "user": "bob" }),
+            "makes a one-time sign-in link for user `bob`",
+        ),
+        ("DELETE", "/v1/users/bob", json!(null), "removes user `bob`"),
+        (
+            "POST",
+            "/v1/log-level",
+            level,
+            "logs `h2` at level debug on all nodes until 2",
+        ),
+    ]
+}
+
+async fn assert_access_chain(node: &Node, told: &[Value]) {
     // Those of who gets in once more, numbered and chained by themselves.
     let access = call(&node.owner(), "GET", "/v1/audit?chain=access", &[], "")
         .await
@@ -203,6 +212,9 @@ async fn every_change_says_who_made_it_and_from_where() {
         (&access[7]["seq"], &access[7]["prev"]),
         (&json!(8), &access[6]["hash"])
     );
+}
+
+async fn assert_bad_queries_are_refused(node: &Node) {
     for bad in [
         "limit=0",
         "limit=1001",

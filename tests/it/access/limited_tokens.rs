@@ -64,7 +64,6 @@ fn names(reply: &Reply, list: &str, field: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -154,13 +153,17 @@ async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
         "{exported}"
     );
 
+    assert_batch_is_limited(&node, &device).await;
+}
+
+async fn assert_batch_is_limited(node: &Node, device: &Client) {
     let batch = json!({ "ops": [
         { "op": "put", "bucket": "readings", "key": "site-7/c", "value": 3 },
         { "op": "put", "bucket": "readings", "key": "site-70/a", "value": 3 },
         { "op": "get", "bucket": "readings", "key": "site-7/a" },
         { "op": "get", "bucket": "logs", "key": "site-7/a" },
     ] });
-    let answers = call(&device, post, "/v1/batch", &[], batch.to_string())
+    let answers = call(device, "POST", "/v1/batch", &[], batch.to_string())
         .await
         .json();
     let statuses: Vec<&Value> = answers["results"]
@@ -170,7 +173,7 @@ async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
         .map(|one| &one["status"])
         .collect();
     assert_eq!(statuses, [200, 403, 200, 403]);
-    let kept = call(&node.owner(), get, "/v1/kv/readings/site-70/a", &[], "").await;
+    let kept = call(&node.owner(), "GET", "/v1/kv/readings/site-70/a", &[], "").await;
     assert_eq!(kept.text(), "1", "nothing outside was changed");
 }
 

@@ -493,7 +493,6 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
 
 /// C19. Half of them name a user who is there.
 #[tokio::test(flavor = "multi_thread")]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     let dir = tempfile::tempdir().unwrap();
     let opened = open_in_process(dir.path()).await;
@@ -567,6 +566,33 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
             .unwrap()
     ));
 
+    assert_refusals_reveal_no_names(node).await;
+
+    let state = node.control.state();
+    let told: Vec<&str> = state
+        .sections
+        .session_audit
+        .entries()
+        .map(|entry| entry.what.as_str())
+        .collect();
+    assert!(
+        told.iter()
+            .any(|what| what.starts_with("1 failed to sign in as ")),
+        "{told:?}"
+    );
+    assert!(told.contains(&"signs in with a password"));
+    assert!(
+        told.len() < 20
+            && !told
+                .iter()
+                .any(|what| what.contains("user1") || what.contains("wrong")),
+        "{told:?}"
+    );
+    assert_eq!(state.audit.verify(), Ok(()));
+    close(opened).await;
+}
+
+async fn assert_refusals_reveal_no_names(node: &Node) {
     // One after another from ever new addresses, which no wait slows down: text and time tell
     // nothing.
     let mut took = [Vec::new(), Vec::new()];
@@ -606,29 +632,6 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         (0.67..1.5).contains(&(known / unknown)),
         format!("{known:.1} ms and {unknown:.1} ms"),
     );
-
-    let state = node.control.state();
-    let told: Vec<&str> = state
-        .sections
-        .session_audit
-        .entries()
-        .map(|entry| entry.what.as_str())
-        .collect();
-    assert!(
-        told.iter()
-            .any(|what| what.starts_with("1 failed to sign in as ")),
-        "{told:?}"
-    );
-    assert!(told.contains(&"signs in with a password"));
-    assert!(
-        told.len() < 20
-            && !told
-                .iter()
-                .any(|what| what.contains("user1") || what.contains("wrong")),
-        "{told:?}"
-    );
-    assert_eq!(state.audit.verify(), Ok(()));
-    close(opened).await;
 }
 
 #[tokio::test]

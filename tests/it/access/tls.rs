@@ -813,7 +813,6 @@ mod root {
 
     /// Needs root: it makes network and mount namespaces.
     #[tokio::test]
-    #[expect(clippy::too_many_lines, reason = "one scenario")]
     async fn a_stranger_pins_the_authority_by_its_fingerprint_and_then_puts_and_gets() {
         let dir = tempfile::tempdir().unwrap();
         let here = dir.path();
@@ -844,40 +843,7 @@ mod root {
 
         prints_addresses_that_can_be_opened(owner);
 
-        // Without it, or with another one, nobody is trusted, and nothing is written.
-        fails(
-            &cli(&["kv", "ls", "b", "--url", URL, "--token-file", "token"]),
-            64,
-            "ringfort ca fetch",
-        );
-        let last = if fingerprint.ends_with('0') { '1' } else { '0' };
-        let wrong = format!("{}{last}", &fingerprint[..fingerprint.len() - 1]);
-        let refused = cli(&[
-            "ca",
-            "fetch",
-            "--url",
-            URL,
-            "--fingerprint",
-            &wrong,
-            "-o",
-            "ca.pem",
-        ]);
-        fails(
-            &refused,
-            77,
-            "does not come from the authority with that fingerprint",
-        );
-        assert!(!here.join("ca.pem").exists());
-        fails(
-            &cli(&["ca", "--url", URL, "fetch", "--fingerprint", "12"]),
-            64,
-            "is not a fingerprint",
-        );
-        fails(
-            &cli(&["ca", "fetch", "--fingerprint", &fingerprint]),
-            64,
-            "--url",
-        );
+        assert_fingerprint_is_required(&node, here, &fingerprint);
 
         good(cli(&[
             "ca",
@@ -909,6 +875,73 @@ mod root {
                 .trim(),
             pem.trim()
         );
+
+        assert_mismatches_are_refused(&node, here);
+
+        let curl = |words: &[&str]| beside(&node, here, "curl", &[&["-sS"], words].concat());
+        curl_puts_and_gets(here, curl);
+
+        // An address that comes later is in the certificate soon, without a restart.
+        good(beside(
+            &node,
+            here,
+            "ip",
+            &["address", "add", "10.9.8.6/32", "dev", "lo"],
+        ));
+        timing::until("the new address is in the certificate", async || {
+            curl(&["--cacert", "ca.pem", "https://10.9.8.6:7480/healthz"]).code == 0
+        })
+        .await;
+        // Other nodes are told of it too.
+        eventually("the cluster knows the new address", async || {
+            let members = node.owner().ask(Method::GET, "/v1/members").await.ok()?;
+            (members["members"][0]["addresses"] == json!(["10.9.8.6:7400", "10.9.8.7:7400"]))
+                .then_some(())
+        })
+        .await;
+    }
+
+    fn assert_fingerprint_is_required(node: &Node, here: &Path, fingerprint: &str) {
+        let cli = |words: &[&str]| beside(node, here, BINARY, words);
+
+        // Without it, or with another one, nobody is trusted, and nothing is written.
+        fails(
+            &cli(&["kv", "ls", "b", "--url", URL, "--token-file", "token"]),
+            64,
+            "ringfort ca fetch",
+        );
+        let last = if fingerprint.ends_with('0') { '1' } else { '0' };
+        let wrong = format!("{}{last}", &fingerprint[..fingerprint.len() - 1]);
+        let refused = cli(&[
+            "ca",
+            "fetch",
+            "--url",
+            URL,
+            "--fingerprint",
+            &wrong,
+            "-o",
+            "ca.pem",
+        ]);
+        fails(
+            &refused,
+            77,
+            "does not come from the authority with that fingerprint",
+        );
+        assert!(!here.join("ca.pem").exists());
+        fails(
+            &cli(&["ca", "--url", URL, "fetch", "--fingerprint", "12"]),
+            64,
+            "is not a fingerprint",
+        );
+        fails(
+            &cli(&["ca", "fetch", "--fingerprint", fingerprint]),
+            64,
+            "--url",
+        );
+    }
+
+    fn assert_mismatches_are_refused(node: &Node, here: &Path) {
+        let cli = |words: &[&str]| beside(node, here, BINARY, words);
 
         // Another authority, another name, and no TLS at all.
         std::fs::write(here.join("other.pem"), Authority::new("Other").pem()).unwrap();
@@ -975,34 +1008,12 @@ mod root {
             "k",
         ];
         let refused = beside(
-            &node,
+            node,
             here,
             "unshare",
             &[&["-m", "sh", "-c", alone, BINARY][..], &named].concat(),
         );
         fails(&refused, 77, "is not made out for `box7`");
-
-        let curl = |words: &[&str]| beside(&node, here, "curl", &[&["-sS"], words].concat());
-        curl_puts_and_gets(here, curl);
-
-        // An address that comes later is in the certificate soon, without a restart.
-        good(beside(
-            &node,
-            here,
-            "ip",
-            &["address", "add", "10.9.8.6/32", "dev", "lo"],
-        ));
-        timing::until("the new address is in the certificate", async || {
-            curl(&["--cacert", "ca.pem", "https://10.9.8.6:7480/healthz"]).code == 0
-        })
-        .await;
-        // Other nodes are told of it too.
-        eventually("the cluster knows the new address", async || {
-            let members = node.owner().ask(Method::GET, "/v1/members").await.ok()?;
-            (members["members"][0]["addresses"] == json!(["10.9.8.6:7400", "10.9.8.7:7400"]))
-                .then_some(())
-        })
-        .await;
     }
 }
 

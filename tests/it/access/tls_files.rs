@@ -17,7 +17,6 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything_starts() {
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();
@@ -107,6 +106,11 @@ fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything
         spoil();
         refused(what);
     }
+    assert_special_files_are_refused(here, refused);
+    assert_near_expiry_is_reported(here, check);
+}
+
+fn assert_special_files_are_refused(here: &Path, refused: impl Fn(&str) -> Ended) {
     // Kernel files and devices, wherever they are named; a node that is told to run does not start.
     for (path, says) in [
         ("/dev/zero", "is a pipe, socket or device"),
@@ -124,6 +128,9 @@ fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything
             "{run:?}"
         );
     }
+}
+
+fn assert_near_expiry_is_reported(here: &Path, check: impl Fn() -> Ended) {
     // Good, but not for long.
     write_pair(here, -1, 20);
     std::fs::write(
@@ -170,7 +177,6 @@ fn a_key_may_come_as_a_credential_of_the_service_manager() {
 }
 
 #[test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();
@@ -192,75 +198,7 @@ fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
             assert!(!here.join("never").exists());
         }
     };
-    let cases: [(&[u8], &str, &str); 22] = [
-        (
-            b"# one\n\n  lsiten = \"x\"\n",
-            "3:3: ",
-            "did you mean `listen`?",
-        ),
-        (b"\tlsiten = \"x\"\n", "1:2: ", "did you mean `listen`?"),
-        (
-            b"log = \"info\"\nlog = \"warn\"\n",
-            "2:1: ",
-            "duplicate key",
-        ),
-        (b"tls: off\n", "1:6: ", "expected `=`"),
-        (b"tls = \"off\"\n", "1:1: ", "`tls` is not a key"),
-        (b"[tls]\ncert = \"x\"\n", "1:2: ", "`tls` is not a key"),
-        (b"listen = \"http://127.0.0.1:0\"\n", "1:1: ", "port 0"),
-        (
-            b"listen = \"http://127.0.0.1:65536\"\n",
-            "1:1: ",
-            "is not an address",
-        ),
-        (
-            b"listen = \"http://0.0.0.0:7480\"\n",
-            "1:1: ",
-            "write https://0.0.0.0:7480",
-        ),
-        (
-            b"listen = \"127.0.0.1:7480\"\n",
-            "1:1: ",
-            "does not say how it is spoken to",
-        ),
-        (b"listen = 7480\n", "1:1: ", "is not of the form"),
-        (b"listen = \"\"\n", "1:1: ", "at least one address"),
-        (
-            b"listen = [\"http://127.0.0.1:1\", 5]\n",
-            "1:1: ",
-            "must be text in quotes",
-        ),
-        (b"disk_reserve = \"256\"\n", "1:1: ", "is not a size"),
-        (b"disk_reserve = \"-1GiB\"\n", "1:1: ", "is not a size"),
-        (
-            b"disk_reserve = \"99999999999999999GiB\"\n",
-            "1:1: ",
-            "is not a size",
-        ),
-        (b"log = \"verbose\"\n", "1:1: ", "`verbose` is not a level"),
-        (
-            b"names = \"a.example, b c\"\n",
-            "1:1: ",
-            "no host name and no address",
-        ),
-        (
-            b"log = \"info\"\ntls_cert = \"/a.pem\"\n",
-            "2: ",
-            "`tls_cert` needs `tls_key` beside it",
-        ),
-        (
-            b"tls_key = \"/a.pem\"\n",
-            "1: ",
-            "`tls_key` needs `tls_cert` beside it",
-        ),
-        (
-            b"log = \"info\"\nname = \"\xff\"\n",
-            "2:9: ",
-            "is not UTF-8 text",
-        ),
-        (b"name = \"a\n", "1:", ""),
-    ];
-    for (text, place, says) in cases {
+    for (text, place, says) in WRONG_CONFIGURATIONS {
         refused(text, place, says);
     }
     let large = [b"# ".to_vec(), vec![b'x'; 1_000_000]].concat();
@@ -293,6 +231,76 @@ fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
         0
     );
 }
+
+/// The file, the place of its mistake and a part of the message.
+const WRONG_CONFIGURATIONS: [(&[u8], &str, &str); 22] = [
+    (
+        b"# one\n\n  lsiten = \"x\"\n",
+        "3:3: ",
+        "did you mean `listen`?",
+    ),
+    (b"\tlsiten = \"x\"\n", "1:2: ", "did you mean `listen`?"),
+    (
+        b"log = \"info\"\nlog = \"warn\"\n",
+        "2:1: ",
+        "duplicate key",
+    ),
+    (b"tls: off\n", "1:6: ", "expected `=`"),
+    (b"tls = \"off\"\n", "1:1: ", "`tls` is not a key"),
+    (b"[tls]\ncert = \"x\"\n", "1:2: ", "`tls` is not a key"),
+    (b"listen = \"http://127.0.0.1:0\"\n", "1:1: ", "port 0"),
+    (
+        b"listen = \"http://127.0.0.1:65536\"\n",
+        "1:1: ",
+        "is not an address",
+    ),
+    (
+        b"listen = \"http://0.0.0.0:7480\"\n",
+        "1:1: ",
+        "write https://0.0.0.0:7480",
+    ),
+    (
+        b"listen = \"127.0.0.1:7480\"\n",
+        "1:1: ",
+        "does not say how it is spoken to",
+    ),
+    (b"listen = 7480\n", "1:1: ", "is not of the form"),
+    (b"listen = \"\"\n", "1:1: ", "at least one address"),
+    (
+        b"listen = [\"http://127.0.0.1:1\", 5]\n",
+        "1:1: ",
+        "must be text in quotes",
+    ),
+    (b"disk_reserve = \"256\"\n", "1:1: ", "is not a size"),
+    (b"disk_reserve = \"-1GiB\"\n", "1:1: ", "is not a size"),
+    (
+        b"disk_reserve = \"99999999999999999GiB\"\n",
+        "1:1: ",
+        "is not a size",
+    ),
+    (b"log = \"verbose\"\n", "1:1: ", "`verbose` is not a level"),
+    (
+        b"names = \"a.example, b c\"\n",
+        "1:1: ",
+        "no host name and no address",
+    ),
+    (
+        b"log = \"info\"\ntls_cert = \"/a.pem\"\n",
+        "2: ",
+        "`tls_cert` needs `tls_key` beside it",
+    ),
+    (
+        b"tls_key = \"/a.pem\"\n",
+        "1: ",
+        "`tls_key` needs `tls_cert` beside it",
+    ),
+    (
+        b"log = \"info\"\nname = \"\xff\"\n",
+        "2:9: ",
+        "is not UTF-8 text",
+    ),
+    (b"name = \"a\n", "1:", ""),
+];
 
 #[test]
 fn variables_that_are_no_text_are_an_error_where_they_are_ours_and_nothing_elsewhere() {

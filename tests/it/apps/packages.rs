@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use flate2::write::GzEncoder;
+use ringfort::cli::client::Client;
 use ringfort_backup::format::{Line, Part, Reader, Writer};
 use ringfort_base::codec;
 use ringfort_features::fleets::keys;
@@ -206,7 +207,6 @@ fn files_as_editors_on_windows_save_them_give_the_same_package() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_ever_deleted() {
     let example = code_blocks(
         include_str!("../../../docs/reference/app-manifest.md"),
@@ -245,44 +245,7 @@ async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_eve
         json!([])
     );
 
-    assert!(
-        call(
-            &owner,
-            "PUT",
-            "/v1/documents/tariff",
-            &[("if-match", "\"1\"")],
-            "31"
-        )
-        .await
-        .status
-            < 300
-    );
-    assert_eq!(apply(&owner, package.clone()).await["changes"], json!([]));
-    assert_eq!(
-        call(
-            &owner,
-            "DELETE",
-            "/v1/buckets/stations/indexes/town",
-            &[],
-            ""
-        )
-        .await
-        .status,
-        204
-    );
-    assert!(
-        get(&owner, "/v1/app").await.json()["differences"][0]
-            .as_str()
-            .unwrap()
-            .contains("index `town`")
-    );
-    assert_eq!(
-        apply(&owner, package).await["changes"]
-            .as_array()
-            .unwrap()
-            .len(),
-        1
-    );
+    assert_reapplying_repairs_only_drift(&owner, package).await;
     for (old, new, words) in [
         ("\"90d\"", "\"9d\"", "longer"),
         ("\"strong\"", "\"lww\"", "keeps its kind"),
@@ -332,6 +295,47 @@ async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_eve
             .await
             .json()["differences"],
         json!([])
+    );
+}
+
+async fn assert_reapplying_repairs_only_drift(owner: &Client, package: Vec<u8>) {
+    assert!(
+        call(
+            owner,
+            "PUT",
+            "/v1/documents/tariff",
+            &[("if-match", "\"1\"")],
+            "31"
+        )
+        .await
+        .status
+            < 300
+    );
+    assert_eq!(apply(owner, package.clone()).await["changes"], json!([]));
+    assert_eq!(
+        call(
+            owner,
+            "DELETE",
+            "/v1/buckets/stations/indexes/town",
+            &[],
+            ""
+        )
+        .await
+        .status,
+        204
+    );
+    assert!(
+        get(owner, "/v1/app").await.json()["differences"][0]
+            .as_str()
+            .unwrap()
+            .contains("index `town`")
+    );
+    assert_eq!(
+        apply(owner, package).await["changes"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
     );
 }
 

@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, ErrorKind};
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 
+use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -30,7 +31,6 @@ fn listen() -> (TcpListener, String) {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_copy_contacts_no_server_until_it_is_promoted_and_then_does_the_waiting_work() {
     let (vendor, mut site, owner) = start_app(SETUP, CODE).await;
     let (task, erp, office) = (listen(), Receiver::start().await, Receiver::start().await);
@@ -79,27 +79,7 @@ async fn a_copy_contacts_no_server_until_it_is_promoted_and_then_does_the_waitin
     copy.stop();
     let copy = Node::start(&vendor.path("copy")).await;
     let owner = copy.owner();
-    until_alarm(&owner, "restored_copy", true).await;
-    until(&owner, "/v1/app/logs", "is a restored copy", true).await;
-    for command in [
-        "config test mail",
-        "config test backups",
-        "hub check-in",
-        "app servers test erp",
-    ] {
-        assert!(
-            shell(&copy, &format!("! ringfort {command}"), 0).contains("restored copy"),
-            "{command}"
-        );
-    }
-    assert!(shell(&copy, "ringfort status", 0).contains("ringfort promote"));
-    until(&owner, "/settings/backups", "Promote this copy", true).await;
-    let (_, files) = bundle::unpacked(&copy, json!({})).await;
-    let documents: String = files
-        .iter()
-        .map(|(_, bytes)| String::from_utf8_lossy(bytes).replace(' ', ""))
-        .collect();
-    assert!(documents.contains(r#""restored_copy":true"#));
+    assert_reported_as_copy(&copy, &owner).await;
 
     for (listener, address) in [&task, &syslog, &relay, &vendor_server] {
         assert_eq!(
@@ -150,6 +130,30 @@ async fn a_copy_contacts_no_server_until_it_is_promoted_and_then_does_the_waitin
         ask(&owner, "POST", "promote", Value::Null).await.json(),
         json!({ "was_copy": false })
     );
+}
+
+async fn assert_reported_as_copy(copy: &Node, owner: &Client) {
+    until_alarm(owner, "restored_copy", true).await;
+    until(owner, "/v1/app/logs", "is a restored copy", true).await;
+    for command in [
+        "config test mail",
+        "config test backups",
+        "hub check-in",
+        "app servers test erp",
+    ] {
+        assert!(
+            shell(copy, &format!("! ringfort {command}"), 0).contains("restored copy"),
+            "{command}"
+        );
+    }
+    assert!(shell(copy, "ringfort status", 0).contains("ringfort promote"));
+    until(owner, "/settings/backups", "Promote this copy", true).await;
+    let (_, files) = bundle::unpacked(copy, json!({})).await;
+    let documents: String = files
+        .iter()
+        .map(|(_, bytes)| String::from_utf8_lossy(bytes).replace(' ', ""))
+        .collect();
+    assert!(documents.contains(r#""restored_copy":true"#));
 }
 
 #[tokio::test]

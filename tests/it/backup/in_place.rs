@@ -310,24 +310,13 @@ async fn a_sink_keeps_its_undelivered_changes_and_its_receiver_ends_with_the_res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content() {
     const KEY: &str = "kv/meters/m00000";
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     let mut node = Node::start(&data).await;
     let owner = node.owner();
-    let rows: String = (0..100_000)
-        .map(|at| format!("{{\"key\":\"m{at:05}\",\"value\":1}}\n"))
-        .collect();
-    call(
-        &owner,
-        "POST",
-        "/v1/buckets/meters/import?format=ndjson",
-        &[],
-        rows,
-    )
-    .await;
+    import_meters(&owner).await;
     ask(&owner, "PUT", "buckets/other", json!({ "kind": "strong" })).await;
     let file = backup(&owner).await;
     ask(&owner, "PUT", KEY, json!("present")).await;
@@ -418,6 +407,20 @@ async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content
             2
         );
     }
+}
+
+async fn import_meters(owner: &Client) {
+    let rows: String = (0..100_000)
+        .map(|at| format!("{{\"key\":\"m{at:05}\",\"value\":1}}\n"))
+        .collect();
+    call(
+        owner,
+        "POST",
+        "/v1/buckets/meters/import?format=ndjson",
+        &[],
+        rows,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

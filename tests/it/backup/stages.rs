@@ -1,6 +1,7 @@
 //! A restore opens objects and small buckets first, and keeps them through an interruption.
 
 use hyper::Method;
+use ringfort::cli::client::Client;
 use serde_json::json;
 
 use crate::support::apps::set;
@@ -13,38 +14,12 @@ use crate::support::{Node, send, sinks};
 const ROWS: usize = 60_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_their_work() {
     let (vendor, _old, saved) = objects::start("buckets.orders = {}").await;
-    let rows: String = (0..ROWS)
-        .map(|at| format!("{{\"key\":\"m/{at}\",\"value\":1}}\n"))
-        .collect();
-    assert_eq!(
-        ask(&saved, "POST", "/v1/buckets/out/import?format=ndjson", rows)
-            .await
-            .status,
-        200
-    );
+    import_rows(&saved).await;
     assert_eq!(run(&saved, "a", "add", ()).await, 1);
     let other_file = ask(&saved, "GET", "/v1/backup", "").await.body;
-    let sink = json!({ "buckets": ["orders", "out"], "to": "pull" });
-    assert_eq!(
-        ask(&saved, "PUT", "/v1/sinks/office", sink.to_string())
-            .await
-            .status,
-        201
-    );
-    assert_eq!(
-        ask(
-            &saved,
-            "PUT",
-            "/v1/tasks/nightly",
-            json!({ "cron": "@daily" }).to_string()
-        )
-        .await
-        .status,
-        201
-    );
+    define_sink_and_task(&saved).await;
     let file = ask(&saved, "GET", "/v1/backup", "").await.body;
     assert_eq!(
         ask(&saved, "DELETE", "/v1/sinks/office?accept_loss=true", "")
@@ -76,28 +51,7 @@ async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_thei
 
     let node = Node::start(&node.data).await;
     let owner = node.owner();
-    assert_eq!(
-        ask(&owner, "GET", "/v1/kv/out/m/1", "").await.problem(),
-        (503, "restoring".into())
-    );
-    until("the app", async || run(&owner, "a", "read", ()).await == 1).await;
-    for count in 2..5 {
-        run(&owner, "a", "emit", 1).await;
-        assert_eq!(run(&owner, "a", "read", ()).await, count);
-    }
-    let row = async || ask(&owner, "GET", "/v1/kv/counters/a", "").await.json();
-    let due = row().await["due"].as_u64();
-    until("a look at the waiting puts", async || {
-        row().await["due"].as_u64() > due
-    })
-    .await;
-    assert_eq!(
-        (
-            row().await["out"].as_array().unwrap().len(),
-            row().await.get("failure")
-        ),
-        (3, None)
-    );
+    assert_objects_serve_while_puts_wait(&owner).await;
 
     run(&owner, "reader", "arm", 0).await;
     objects::until(&owner, "/v1/kv/counters/reader", "during a restore", true).await;
@@ -145,15 +99,7 @@ async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_thei
             .status,
         204
     );
-    for key in ["a/2", "a/3", "a/4"] {
-        until("a waiting put", async || {
-            ask(&owner, "GET", &format!("/v1/kv/out/{key}"), "")
-                .await
-                .status
-                == 200
-        })
-        .await;
-    }
+    until_waiting_puts_arrive(&owner).await;
 
     assert!(ask(&owner, "DELETE", "/v1/app", "").await.status < 300);
     assert_eq!(
@@ -166,6 +112,76 @@ async fn objects_serve_while_a_history_is_closed_and_a_second_attempt_keeps_thei
             .text()
             .contains("no longer feeds sink `office`")
     );
+}
+
+async fn import_rows(owner: &Client) {
+    let rows: String = (0..ROWS)
+        .map(|at| format!("{{\"key\":\"m/{at}\",\"value\":1}}\n"))
+        .collect();
+    assert_eq!(
+        ask(owner, "POST", "/v1/buckets/out/import?format=ndjson", rows)
+            .await
+            .status,
+        200
+    );
+}
+
+async fn define_sink_and_task(owner: &Client) {
+    let sink = json!({ "buckets": ["orders", "out"], "to": "pull" });
+    assert_eq!(
+        ask(owner, "PUT", "/v1/sinks/office", sink.to_string())
+            .await
+            .status,
+        201
+    );
+    assert_eq!(
+        ask(
+            owner,
+            "PUT",
+            "/v1/tasks/nightly",
+            json!({ "cron": "@daily" }).to_string()
+        )
+        .await
+        .status,
+        201
+    );
+}
+
+async fn assert_objects_serve_while_puts_wait(owner: &Client) {
+    assert_eq!(
+        ask(owner, "GET", "/v1/kv/out/m/1", "").await.problem(),
+        (503, "restoring".into())
+    );
+    until("the app", async || run(owner, "a", "read", ()).await == 1).await;
+    for count in 2..5 {
+        run(owner, "a", "emit", 1).await;
+        assert_eq!(run(owner, "a", "read", ()).await, count);
+    }
+    let row = async || ask(owner, "GET", "/v1/kv/counters/a", "").await.json();
+    let due = row().await["due"].as_u64();
+    until("a look at the waiting puts", async || {
+        row().await["due"].as_u64() > due
+    })
+    .await;
+    assert_eq!(
+        (
+            row().await["out"].as_array().unwrap().len(),
+            row().await.get("failure")
+        ),
+        (3, None)
+    );
+}
+
+async fn until_waiting_puts_arrive(owner: &Client) {
+    for key in ["a/2", "a/3", "a/4"] {
+        until("a waiting put", async || {
+            ask(owner, "GET", &format!("/v1/kv/out/{key}"), "")
+                .await
+                .status
+                == 200
+        })
+        .await;
+    }
 }
 
 #[tokio::test]

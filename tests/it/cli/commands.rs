@@ -495,7 +495,6 @@ async fn until_gone(pids: [i32; 2]) {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_port();
@@ -524,30 +523,7 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
         printed.contains("serving") && !printed.contains("no user is here yet"),
         "it makes the first user itself"
     );
-    let node = &document["nodes"][0];
-    assert_eq!(
-        (
-            &node["name"],
-            &node["url"],
-            document["nodes"].as_array().unwrap().len()
-        ),
-        (&json!("n1"), &json!(dev.url), 1)
-    );
-    assert!(
-        node["id"].is_u64() && node["data"].as_str().unwrap().ends_with("d/n1"),
-        "{node}"
-    );
-    assert!(
-        Path::new(node["data"].as_str().unwrap()).is_absolute(),
-        "{node}"
-    );
-    let [pid, worker] = pids(&document);
-    let group = rustix::process::getpgid(Pid::from_raw(worker)).unwrap();
-    assert_eq!(
-        Some(group),
-        Pid::from_raw(pid),
-        "the supervisor leads the node's process group"
-    );
+    assert_describes_one_node(&dev, &document);
 
     let token = |name: &str| client(&dev.url, document[name].as_str());
     let device = token("device_token");
@@ -615,6 +591,33 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
         "kept"
     );
     assert!(lives(pids(&again)[1]));
+}
+
+fn assert_describes_one_node(dev: &Dev, document: &Value) {
+    let node = &document["nodes"][0];
+    assert_eq!(
+        (
+            &node["name"],
+            &node["url"],
+            document["nodes"].as_array().unwrap().len()
+        ),
+        (&json!("n1"), &json!(dev.url), 1)
+    );
+    assert!(
+        node["id"].is_u64() && node["data"].as_str().unwrap().ends_with("d/n1"),
+        "{node}"
+    );
+    assert!(
+        Path::new(node["data"].as_str().unwrap()).is_absolute(),
+        "{node}"
+    );
+    let [pid, worker] = pids(document);
+    let group = rustix::process::getpgid(Pid::from_raw(worker)).unwrap();
+    assert_eq!(
+        Some(group),
+        Pid::from_raw(pid),
+        "the supervisor leads the node's process group"
+    );
 }
 
 #[tokio::test]

@@ -230,7 +230,6 @@ async fn all_moved_partitions_are_dropped_after_a_fourth_node_has_joined() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_back() {
     const KEYS: u64 = 900;
     const BALLAST_BUCKETS: u64 = 8;
@@ -330,7 +329,11 @@ async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_
     })
     .await;
     until_stored(&cluster, 3 * BALLAST_KEYS).await;
-    for key in 0..KEYS {
+    assert_no_key_is_served(&cluster, KEYS).await;
+}
+
+async fn assert_no_key_is_served(cluster: &Cluster, keys: u64) {
+    for key in 0..keys {
         assert_ne!(
             call(
                 &cluster.client(1),

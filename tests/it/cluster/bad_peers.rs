@@ -419,7 +419,6 @@ async fn twin_told(node: &Node) -> Option<String> {
 /// Bad input 35; and a node that comes back at another address is found again by all, also where
 /// its copy was in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), 3).await;
@@ -479,27 +478,7 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
     // goes on.
     let put = call(&fenced.owner(), "PUT", "/v1/kv/b/fenced", &[], "value").await;
     std::assert_matches!(put.status, 503 | 504, "{put:?}");
-    for node in &nodes {
-        assert_eq!(
-            call(&node.owner(), "PUT", "/v1/kv/b/on", &[], "value")
-                .await
-                .status,
-            200
-        );
-        assert_eq!(
-            call(&node.owner(), "GET", "/v1/kv/b/fenced", &[], "")
-                .await
-                .status,
-            404
-        );
-    }
-    assert_eq!(
-        json!(3),
-        get(&nodes[0], "/v1/status").await["ring"]["nodes"]
-            .as_array()
-            .unwrap()
-            .len()
-    );
+    assert_cluster_serves_without_fenced_write(&nodes).await;
 
     // Which machines those are is said by who refuses one, and by who is refused.
     let away = eventually(
@@ -534,4 +513,28 @@ async fn of_a_node_and_its_copy_one_is_fenced_and_all_say_so() {
         })
         .await;
     }
+}
+
+async fn assert_cluster_serves_without_fenced_write(nodes: &[Node]) {
+    for node in nodes {
+        assert_eq!(
+            call(&node.owner(), "PUT", "/v1/kv/b/on", &[], "value")
+                .await
+                .status,
+            200
+        );
+        assert_eq!(
+            call(&node.owner(), "GET", "/v1/kv/b/fenced", &[], "")
+                .await
+                .status,
+            404
+        );
+    }
+    assert_eq!(
+        json!(3),
+        get(&nodes[0], "/v1/status").await["ring"]["nodes"]
+            .as_array()
+            .unwrap()
+            .len()
+    );
 }

@@ -298,20 +298,9 @@ async fn delete(cluster: &Cluster, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back() {
     let mut cluster = cluster().await;
-    for key in ["gone", "missed", "stays"] {
-        let put = call(
-            &cluster.client(0),
-            "PUT",
-            &format!("/v1/kv/t/{key}"),
-            &[],
-            "v",
-        )
-        .await;
-        assert_eq!(put.status, 200, "{put:?}");
-    }
+    put_initial_keys(&cluster).await;
     // Beside a tombstone in the same partition, with hours to live, while the clocks of all
     // machines are a day ahead.
     let partition = async |key: &str| {
@@ -402,6 +391,28 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
             .then_some(())
     })
     .await;
+    assert_deleted_keys_stay_deleted(&cluster).await;
+    // A key whose tombstone went is a key like any other.
+    let put = call(&cluster.client(1), "PUT", "/v1/kv/t/gone", &[], "again").await;
+    assert_eq!(put.status, 200, "{put:?}");
+    equal(&cluster).await;
+}
+
+async fn put_initial_keys(cluster: &Cluster) {
+    for key in ["gone", "missed", "stays"] {
+        let put = call(
+            &cluster.client(0),
+            "PUT",
+            &format!("/v1/kv/t/{key}"),
+            &[],
+            "v",
+        )
+        .await;
+        assert_eq!(put.status, 200, "{put:?}");
+    }
+}
+
+async fn assert_deleted_keys_stay_deleted(cluster: &Cluster) {
     for node in 0..3 {
         for (key, status) in [("gone", 404), ("missed", 404), ("stays", 200)] {
             let read = call(
@@ -415,10 +426,6 @@ async fn tombstones_go_when_all_hold_them_and_not_before_and_nothing_comes_back(
             assert_eq!(read.status, status, "{key} at node {node}: {read:?}");
         }
     }
-    // A key whose tombstone went is a key like any other.
-    let put = call(&cluster.client(1), "PUT", "/v1/kv/t/gone", &[], "again").await;
-    assert_eq!(put.status, 200, "{put:?}");
-    equal(&cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -81,7 +81,6 @@ async fn ask_each(cluster: &Cluster, nodes: &[usize], when: &str) -> Vec<(String
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() {
     let mut cluster = Cluster::start(9).await;
     at_rest(&cluster, 9).await;
@@ -168,6 +167,10 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
     // One of the dead comes back: five again.
     cluster.start_again(1);
     cluster.ready(1).await;
+    assert_five_owners_serve_again(&cluster, &acked).await;
+}
+
+async fn assert_five_owners_serve_again(cluster: &Cluster, acked: &[String]) {
     let left = [0, 1, 2, 6, 8];
     for node in left {
         let client = cluster.client(node);
@@ -183,7 +186,7 @@ async fn nine_owners_serve_without_four_and_without_five_say_that_they_do_not() 
             (put.status == 200).then_some(())
         })
         .await;
-        for key in &acked {
+        for key in acked {
             let got = call(&client, "GET", &format!("/v1/kv/nine/{key}"), &[], "").await;
             assert_eq!(
                 (got.status, got.text()),

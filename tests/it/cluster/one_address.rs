@@ -63,7 +63,6 @@ mod root {
     }
 
     #[tokio::test]
-    #[expect(clippy::too_many_lines, reason = "one scenario")]
     async fn one_url_is_served_through_the_death_of_its_holder() {
         let (net, dir) = (Machines::apart(CLIENT), tempfile::tempdir().unwrap());
         let dir = dir.path();
@@ -81,27 +80,7 @@ mod root {
             ))
         };
 
-        let mut nodes = Vec::new();
-        for number in 1..=3 {
-            assert!(succeeds(
-                number,
-                "ip link add docker0 up type bridge; ip address add 10.17.0.1/16 dev docker0"
-            ));
-            let token = if let Some(first) = nodes.first() {
-                Some(invite(first).await)
-            } else {
-                None
-            };
-            nodes.push(
-                start(
-                    &net,
-                    dir,
-                    number,
-                    &token.as_ref().map_or(vec![], |token| vec!["--join", token]),
-                )
-                .await,
-            );
-        }
+        let mut nodes = start_bridged_nodes(&net, dir, succeeds).await;
         let is_whole = async |node: &Node| node.status().await["survives"]["machines"] == 1;
         shell(
             &nodes[0],
@@ -184,11 +163,42 @@ mod root {
             }
         }
 
+        assert_writes_survive(&nodes[survivor], acknowledged).await;
+    }
+
+    async fn start_bridged_nodes(
+        net: &Machines,
+        dir: &Path,
+        succeeds: impl Fn(usize, &str) -> bool,
+    ) -> Vec<Node> {
+        let mut nodes = Vec::new();
+        for number in 1..=3 {
+            assert!(succeeds(
+                number,
+                "ip link add docker0 up type bridge; ip address add 10.17.0.1/16 dev docker0"
+            ));
+            let token = if let Some(first) = nodes.first() {
+                Some(invite(first).await)
+            } else {
+                None
+            };
+            nodes.push(
+                start(
+                    net,
+                    dir,
+                    number,
+                    &token.as_ref().map_or(vec![], |token| vec!["--join", token]),
+                )
+                .await,
+            );
+        }
+        nodes
+    }
+
+    async fn assert_writes_survive(node: &Node, acknowledged: usize) {
         for key in 0..acknowledged {
             assert_eq!(
-                get(&nodes[survivor].owner(), &format!("/v1/kv/b/{key}"))
-                    .await
-                    .status,
+                get(&node.owner(), &format!("/v1/kv/b/{key}")).await.status,
                 200,
                 "{key}"
             );

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::Read;
 
+use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::access::write_pair;
@@ -192,7 +193,6 @@ async fn a_wrong_setting_changes_nothing_and_only_the_owner_sets_the_guards() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_secret_is_never_read_and_goes_to_no_other_server() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
@@ -255,39 +255,7 @@ async fn a_secret_is_never_read_and_goes_to_no_other_server() {
         assert_eq!(text.lines().find(|line| line.contains("s3cret")), None);
     }
 
-    // A form that comes back as it was shown keeps the hidden parts.
-    let form = [("content-type", "application/x-www-form-urlencoded")];
-    let shown = get(&node, "/v1/settings/support_url").await;
-    let body = format!(
-        "support_url={}",
-        ringfort::cli::client::escape(shown["value"].as_str().unwrap().as_bytes())
-    );
-    assert_eq!(
-        call(&owner, "POST", "/settings/shared/support", &form, body)
-            .await
-            .status,
-        303
-    );
-    let moved = call(
-        &owner,
-        "POST",
-        "/settings/shared/mail",
-        &form,
-        "mail_server=smtp://127.0.0.1:10&mail_password=",
-    )
-    .await;
-    assert!(
-        moved.status == 422 && moved.text().contains("type the password for the new one"),
-        "{moved:?}"
-    );
-    assert_eq!(
-        set(&node, "mail_server", "smtp://127.0.0.1:10").await["dropped_password"],
-        true
-    );
-    assert_eq!(
-        get(&node, "/v1/settings/mail_password").await["is_set"],
-        false
-    );
+    assert_password_stays_with_its_server(&node, &owner).await;
 
     let fresh = Node::start(&dir.path().join("fresh")).await;
     let restored = call(
@@ -310,6 +278,42 @@ async fn a_secret_is_never_read_and_goes_to_no_other_server() {
             in_force(&fresh, "may_call").await
         ],
         ["smtp://127.0.0.1:9", ""]
+    );
+}
+
+async fn assert_password_stays_with_its_server(node: &Node, owner: &Client) {
+    // A form that comes back as it was shown keeps the hidden parts.
+    let form = [("content-type", "application/x-www-form-urlencoded")];
+    let shown = get(node, "/v1/settings/support_url").await;
+    let body = format!(
+        "support_url={}",
+        ringfort::cli::client::escape(shown["value"].as_str().unwrap().as_bytes())
+    );
+    assert_eq!(
+        call(owner, "POST", "/settings/shared/support", &form, body)
+            .await
+            .status,
+        303
+    );
+    let moved = call(
+        owner,
+        "POST",
+        "/settings/shared/mail",
+        &form,
+        "mail_server=smtp://127.0.0.1:10&mail_password=",
+    )
+    .await;
+    assert!(
+        moved.status == 422 && moved.text().contains("type the password for the new one"),
+        "{moved:?}"
+    );
+    assert_eq!(
+        set(node, "mail_server", "smtp://127.0.0.1:10").await["dropped_password"],
+        true
+    );
+    assert_eq!(
+        get(node, "/v1/settings/mail_password").await["is_set"],
+        false
     );
 }
 

@@ -47,7 +47,6 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_lone_node_shows_itself_and_is_not_taken_away() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), "alone", None).await;
@@ -112,6 +111,34 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
             "{words:?}: {ended:?}"
         );
     }
+    assert_plans_and_pauses_are_audited(&cli);
+
+    assert_invite_prints_join_command(&cli);
+
+    // Whoever operates may; whoever only looks may look.
+    let operator = Cli::of(dir.path(), &node, "operate").await;
+    let support = Cli::of(dir.path(), &node, "support").await;
+    operator.good(&["plan", "stage"]);
+    assert_eq!(
+        operator.run(&["invite"]).code,
+        77,
+        "an invite is the whole cluster's trust"
+    );
+    for words in [&["members"][..], &["ring"], &["plan", "show"]] {
+        support.good(words);
+    }
+    for words in [
+        &["plan", "clear"][..],
+        &["plan", "stage"],
+        &["leave", "1"],
+        &["remove", "1"],
+        &["replace", "1", "1"],
+    ] {
+        assert_eq!(support.run(words).code, 77, "{words:?}");
+    }
+}
+
+fn assert_plans_and_pauses_are_audited(cli: &Cli) {
     assert!(
         cli.good(&["plan", "show"])
             .err
@@ -151,7 +178,9 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
             "{what}: {audit}"
         );
     }
+}
 
+fn assert_invite_prints_join_command(cli: &Cli) {
     let invite = cli.good(&["invite"]);
     let line = words(&invite.out);
     assert_eq!(line[..3], ["ringfort", "run", "--join"], "{invite:?}");
@@ -170,28 +199,6 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
         made["command"],
         format!("ringfort run --join {}", made["token"].as_str().unwrap())
     );
-
-    // Whoever operates may; whoever only looks may look.
-    let operator = Cli::of(dir.path(), &node, "operate").await;
-    let support = Cli::of(dir.path(), &node, "support").await;
-    operator.good(&["plan", "stage"]);
-    assert_eq!(
-        operator.run(&["invite"]).code,
-        77,
-        "an invite is the whole cluster's trust"
-    );
-    for words in [&["members"][..], &["ring"], &["plan", "show"]] {
-        support.good(words);
-    }
-    for words in [
-        &["plan", "clear"][..],
-        &["plan", "stage"],
-        &["leave", "1"],
-        &["remove", "1"],
-        &["replace", "1", "1"],
-    ] {
-        assert_eq!(support.run(words).code, 77, "{words:?}");
-    }
 }
 
 #[tokio::test]

@@ -50,7 +50,6 @@ async fn member(node: &Node, index: usize) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
     let dir = roomy();
     let node = start(dir.path(), "n1", None).await;
@@ -79,31 +78,7 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
         !ann.page("/members").await.contains(token),
         "it is shown once"
     );
-    assert!(
-        refused(
-            &ann,
-            "/members/invite",
-            &[("ttl", "never"), ("count", "1")],
-            422
-        )
-        .await
-        .contains("othing was changed")
-    );
-    refused(
-        &ann,
-        "/members/invite",
-        &[("ttl", "1h"), ("count", "6")],
-        422,
-    )
-    .await;
-    let two = ann
-        .post("/members/invite", &[("ttl", "1h"), ("count", "2")])
-        .await;
-    assert_eq!(
-        two.text().matches("ringfort run --join ").count(),
-        2,
-        "one for each machine"
-    );
+    assert_invite_form_checks_its_fields(&ann).await;
     // Whoever operates the cluster lets nobody in.
     let olga = Browser::signed_in(&node, "olga", &["operate"]).await;
     assert!(!olga.page("/members").await.contains("/members/invite"));
@@ -154,8 +129,40 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
 
     // One that stopped in order, as for a reboot, is waited for.
     second.stop();
+    assert_restarting_machine_is_kept(&node, &ann).await;
+}
+
+async fn assert_invite_form_checks_its_fields(ann: &Browser) {
+    assert!(
+        refused(
+            ann,
+            "/members/invite",
+            &[("ttl", "never"), ("count", "1")],
+            422
+        )
+        .await
+        .contains("othing was changed")
+    );
+    refused(
+        ann,
+        "/members/invite",
+        &[("ttl", "1h"), ("count", "6")],
+        422,
+    )
+    .await;
+    let two = ann
+        .post("/members/invite", &[("ttl", "1h"), ("count", "2")])
+        .await;
+    assert_eq!(
+        two.text().matches("ringfort run --join ").count(),
+        2,
+        "one for each machine"
+    );
+}
+
+async fn assert_restarting_machine_is_kept(node: &Node, ann: &Browser) {
     poll_fast("it restarts", async || {
-        (member(&node, 1).await["state"] == "leaving").then_some(())
+        (member(node, 1).await["state"] == "leaving").then_some(())
     })
     .await;
     let page = ann.page("/members/2").await;
@@ -165,7 +172,7 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
     );
     for way in ["remove", "replace"] {
         let page = refused(
-            &ann,
+            ann,
             &format!("/members/2/{way}"),
             &[("name", "n2"), ("by", "1")],
             409,
@@ -185,7 +192,6 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     let dir = roomy();
     let mut nodes = cluster(dir.path(), 3).await;
@@ -209,47 +215,8 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
             .contains("serves the console that you are using")
     );
 
-    // From the second machine's console the first is drained, and comes back.
-    let drain = [("reason", "a new <disk>"), ("for", "15m")];
-    assert!(
-        done(&olga, "/members/1/drain", &drain)
-            .await
-            .contains("Devices are asked to use other machines.")
-    );
-    eventually("the first says so itself", async || {
-        (member(&nodes[0], 0).await["serving"] == "draining").then_some(())
-    })
-    .await;
-    let trouble = eventually("the list says why", async || {
-        let page = olga.page("/members?show=trouble").await;
-        page.contains("a new &#60;disk&#62;").then_some(page)
-    })
-    .await;
-    assert!(
-        trouble.contains("machine-1") && !trouble.contains("machine-2"),
-        "{trouble}"
-    );
-    done(&olga, "/members/1/undrain", &[]).await;
-    eventually("it serves again", async || {
-        (member(&nodes[0], 0).await["serving"] == "yes").then_some(())
-    })
-    .await;
-    assert!(
-        refused(&olga, "/members/1/drain", &[("for", "soon")], 422)
-            .await
-            .contains("othing was changed")
-    );
-    assert_eq!(olga.get("/members/17").await.status, 404);
-    assert_eq!(
-        olga.get("/members?show=all&find=N2&after=0").await.status,
-        200
-    );
-    assert_eq!(olga.get("/members?show=some").await.status, 400);
-    assert!(
-        olga.page("/members?find=nobody")
-            .await
-            .contains("No machine found")
-    );
+    drain_and_undrain(&nodes[0], &olga).await;
+    assert_member_queries_are_checked(&olga).await;
 
     // One that is up is not removed, and one that is down leaves no more.
     let page = refused(
@@ -268,51 +235,7 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
         (member(&nodes[0], 2).await["state"] == "down").then_some(())
     })
     .await;
-    let page = eventually("its page says so, and since when it was what", async || {
-        let page = olga.page("/members/3").await;
-        page.contains("gave no answer").then_some(page)
-    })
-    .await;
-    assert!(
-        page.contains("Start it again, or replace it") && page.contains(">not answering</td>"),
-        "{page}"
-    );
-    let overview = olga.page("/").await;
-    assert!(
-        overview
-            .contains("Start machine <code>n3</code> again, or replace it if it is gone for good."),
-        "{overview}"
-    );
-    for name in ["", "n2"] {
-        let page = refused(
-            &olga,
-            "/members/3/remove",
-            &[("name", name), ("gone", "yes")],
-            422,
-        )
-        .await;
-        assert!(
-            page.contains("Type the machine&#39;s name") && page.contains("id=\"remove\" open"),
-            "{page}"
-        );
-    }
-    // It was there a moment ago, so its name alone does not do.
-    let page = refused(&olga, "/members/3/remove", &[("name", "n3")], 409).await;
-    assert!(
-        page.contains("may come back") && page.contains("name=\"gone\""),
-        "{page}"
-    );
-    let page = refused(
-        &olga,
-        "/members/3/replace",
-        &[("name", "n3"), ("by", "1")],
-        409,
-    )
-    .await;
-    assert!(
-        page.contains("may come back") && !page.contains("ringfort replace n3"),
-        "{page}"
-    );
+    assert_removal_needs_confirmation(&olga).await;
     // A line for a new machine in its place is an admin's.
     assert_eq!(
         olga.post("/members/3/invite", &[("ttl", "1h"), ("count", "1")])
@@ -357,6 +280,101 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     assert!(
         audit.to_string().contains("removes machine `n3`") && audit.to_string().contains("olga"),
         "{audit}"
+    );
+}
+
+async fn drain_and_undrain(first: &Node, olga: &Browser) {
+    // From the second machine's console the first is drained, and comes back.
+    let drain = [("reason", "a new <disk>"), ("for", "15m")];
+    assert!(
+        done(olga, "/members/1/drain", &drain)
+            .await
+            .contains("Devices are asked to use other machines.")
+    );
+    eventually("the first says so itself", async || {
+        (member(first, 0).await["serving"] == "draining").then_some(())
+    })
+    .await;
+    let trouble = eventually("the list says why", async || {
+        let page = olga.page("/members?show=trouble").await;
+        page.contains("a new &#60;disk&#62;").then_some(page)
+    })
+    .await;
+    assert!(
+        trouble.contains("machine-1") && !trouble.contains("machine-2"),
+        "{trouble}"
+    );
+    done(olga, "/members/1/undrain", &[]).await;
+    eventually("it serves again", async || {
+        (member(first, 0).await["serving"] == "yes").then_some(())
+    })
+    .await;
+    assert!(
+        refused(olga, "/members/1/drain", &[("for", "soon")], 422)
+            .await
+            .contains("othing was changed")
+    );
+}
+
+async fn assert_member_queries_are_checked(olga: &Browser) {
+    assert_eq!(olga.get("/members/17").await.status, 404);
+    assert_eq!(
+        olga.get("/members?show=all&find=N2&after=0").await.status,
+        200
+    );
+    assert_eq!(olga.get("/members?show=some").await.status, 400);
+    assert!(
+        olga.page("/members?find=nobody")
+            .await
+            .contains("No machine found")
+    );
+}
+
+async fn assert_removal_needs_confirmation(olga: &Browser) {
+    let page = eventually("its page says so, and since when it was what", async || {
+        let page = olga.page("/members/3").await;
+        page.contains("gave no answer").then_some(page)
+    })
+    .await;
+    assert!(
+        page.contains("Start it again, or replace it") && page.contains(">not answering</td>"),
+        "{page}"
+    );
+    let overview = olga.page("/").await;
+    assert!(
+        overview
+            .contains("Start machine <code>n3</code> again, or replace it if it is gone for good."),
+        "{overview}"
+    );
+    for name in ["", "n2"] {
+        let page = refused(
+            olga,
+            "/members/3/remove",
+            &[("name", name), ("gone", "yes")],
+            422,
+        )
+        .await;
+        assert!(
+            page.contains("Type the machine&#39;s name") && page.contains("id=\"remove\" open"),
+            "{page}"
+        );
+    }
+    // It was there a moment ago, so its name alone does not do.
+    let page = refused(olga, "/members/3/remove", &[("name", "n3")], 409).await;
+    assert!(
+        page.contains("may come back") && page.contains("name=\"gone\""),
+        "{page}"
+    );
+    let page = refused(
+        olga,
+        "/members/3/replace",
+        &[("name", "n3"), ("by", "1")],
+        409,
+    )
+    .await;
+    assert!(
+        page.contains("may come back") && !page.contains("ringfort replace n3"),
+        "{page}"
     );
 }
 
@@ -425,30 +443,10 @@ async fn start_manual(dir: &std::path::Path) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     let dir = roomy();
     let mut nodes = vec![start_manual(dir.path()).await];
-    let put = call(
-        &nodes[0].owner(),
-        "PUT",
-        "/v1/buckets/b",
-        &[],
-        json!({}).to_string(),
-    )
-    .await;
-    assert_eq!(put.status, 201, "{put:?}");
-    for number in 0..40 {
-        let put = call(
-            &nodes[0].owner(),
-            "PUT",
-            &format!("/v1/kv/b/{number}"),
-            &[],
-            number.to_string(),
-        )
-        .await;
-        assert_eq!(put.status, 200, "{put:?}");
-    }
+    fill_bucket(&nodes[0]).await;
     for name in ["n2", "n3"] {
         let token = invite(&nodes[0]).await;
         nodes.push(start(dir.path(), name, Some(&token)).await);
@@ -522,6 +520,47 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
         })
         .await;
     }
+    assert_pages_show_the_pause(&olga).await;
+    done(&olga, "/ring/resume", &[]).await;
+    owned_by(&nodes[0], &[1, 2, 3]).await;
+    let page = eventually("all is said to be well", async || {
+        let page = olga.page("/ring").await;
+        page.contains("All copies are there.").then_some(page)
+    })
+    .await;
+    assert!(page.contains("<strong>Nothing</strong>"), "{page}");
+    let audit = get(&nodes[1], "/v1/audit").await.to_string();
+    assert!(
+        audit.contains("pauses handoff on all machines until")
+            && audit.contains("lets handoff go on"),
+        "{audit}"
+    );
+}
+
+async fn fill_bucket(node: &Node) {
+    let put = call(
+        &node.owner(),
+        "PUT",
+        "/v1/buckets/b",
+        &[],
+        json!({}).to_string(),
+    )
+    .await;
+    assert_eq!(put.status, 201, "{put:?}");
+    for number in 0..40 {
+        let put = call(
+            &node.owner(),
+            "PUT",
+            &format!("/v1/kv/b/{number}"),
+            &[],
+            number.to_string(),
+        )
+        .await;
+        assert_eq!(put.status, 200, "{put:?}");
+    }
+}
+
+async fn assert_pages_show_the_pause(olga: &Browser) {
     let page = olga.page("/ring").await;
     assert!(
         page.contains("the line is needed") && page.contains("Go on copying"),
@@ -541,20 +580,6 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     assert!(
         overview.contains("Let copying go on.") && overview.contains(r#"href="/ring">Open"#),
         "{overview}"
-    );
-    done(&olga, "/ring/resume", &[]).await;
-    owned_by(&nodes[0], &[1, 2, 3]).await;
-    let page = eventually("all is said to be well", async || {
-        let page = olga.page("/ring").await;
-        page.contains("All copies are there.").then_some(page)
-    })
-    .await;
-    assert!(page.contains("<strong>Nothing</strong>"), "{page}");
-    let audit = get(&nodes[1], "/v1/audit").await.to_string();
-    assert!(
-        audit.contains("pauses handoff on all machines until")
-            && audit.contains("lets handoff go on"),
-        "{audit}"
     );
 }
 

@@ -487,7 +487,6 @@ async fn a_page_of_the_longest_keys_is_as_light_as_any() {
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between_is_noticed() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
@@ -532,47 +531,7 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
         assert_eq!(preview(&saved), "{\n  \"a\": 2\n}");
         assert!(!saved.contains("written at the same time"));
 
-        // Somebody else writes while the editor is open.
-        let late = Form::find(
-            &page(
-                &client,
-                &format!("{}&edit=0&as=text", key_path(bucket, key)),
-            )
-            .await,
-            "/key?k=",
-            0,
-        );
-        let now = stored(&client, bucket, key).await;
-        let headers = [
-            ("ringfort-context", now.context()),
-            ("content-type", "text/plain"),
-        ];
-        assert_eq!(
-            call(&client, "PUT", &value_path(bucket, key), &headers, "theirs")
-                .await
-                .status,
-            200
-        );
-        let refused = late.with("value", "{\"mine\":1}").send(&client).await;
-        assert_eq!(refused.status, 409);
-        assert!(
-            refused.text().contains("Somebody changed this key")
-                && preview(refused.text()) == "theirs"
-        );
-        assert_eq!(
-            stored(&client, bucket, key).await.text(),
-            "theirs",
-            "nothing is overwritten"
-        );
-        let again = Form::find(refused.text(), "/key?k=", 0);
-        assert_eq!(
-            again.fields["value"], "{\"mine\":1}",
-            "what was typed is kept"
-        );
-        assert_eq!(
-            preview(&landed(&client, again.send(&client).await).await),
-            "{\n  \"mine\": 1\n}"
-        );
+        assert_concurrent_write_is_noticed(&client, bucket, key).await;
 
         let html = page(&client, &key_path(bucket, key)).await;
         let stale = Form::find(&html, "/delete?k=", 0);
@@ -616,6 +575,45 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
             .await;
         assert_eq!(forged.status, 400);
     }
+}
+
+async fn assert_concurrent_write_is_noticed(client: &Client, bucket: &str, key: &[u8]) {
+    // Somebody else writes while the editor is open.
+    let late = Form::find(
+        &page(client, &format!("{}&edit=0&as=text", key_path(bucket, key))).await,
+        "/key?k=",
+        0,
+    );
+    let now = stored(client, bucket, key).await;
+    let headers = [
+        ("ringfort-context", now.context()),
+        ("content-type", "text/plain"),
+    ];
+    assert_eq!(
+        call(client, "PUT", &value_path(bucket, key), &headers, "theirs")
+            .await
+            .status,
+        200
+    );
+    let refused = late.with("value", "{\"mine\":1}").send(client).await;
+    assert_eq!(refused.status, 409);
+    assert!(
+        refused.text().contains("Somebody changed this key") && preview(refused.text()) == "theirs"
+    );
+    assert_eq!(
+        stored(client, bucket, key).await.text(),
+        "theirs",
+        "nothing is overwritten"
+    );
+    let again = Form::find(refused.text(), "/key?k=", 0);
+    assert_eq!(
+        again.fields["value"], "{\"mine\":1}",
+        "what was typed is kept"
+    );
+    assert_eq!(
+        preview(&landed(client, again.send(client).await).await),
+        "{\n  \"mine\": 1\n}"
+    );
 }
 
 #[tokio::test]
@@ -1332,7 +1330,6 @@ async fn upload(client: &Client, path: &str, key: &str, file_name: &str, file: &
 }
 
 #[tokio::test]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
@@ -1400,12 +1397,16 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
         errors.text().contains("2,2,\"not JSON: ") && errors.text().ends_with("\"not json\"\r\n"),
         "{errors:?}"
     );
+    assert_bad_uploads_are_refused(&client).await;
+}
+
+async fn assert_bad_uploads_are_refused(client: &Client) {
     for (key, name, file, wrong) in [
         ("id", "", &b""[..], "Choose a file first"),
         ("id", "rows.xyz", b"a", "whether it is CSV or NDJSON"),
         ("nope", "rows.csv", b"a,b\n1,2\n", "nope"),
     ] {
-        let refused = upload(&client, "/data/s/import", key, name, file).await;
+        let refused = upload(client, "/data/s/import", key, name, file).await;
         assert!(
             refused.status == 422 && refused.text().contains(wrong),
             "{wrong}: {}",
@@ -1419,7 +1420,7 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
         ("multipart/form-data; boundary=Xx", ""),
     ] {
         let refused = call(
-            &client,
+            client,
             "POST",
             "/data/s/import",
             &[("content-type", content_type)],
@@ -1434,7 +1435,7 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
     }
     let cut = b"--Xx\r\nContent-Disposition: form-data; name=\"file\"; filename=\"a.ndjson\"\r\n\r\n{\"key\":\"z\",\"value\":1}\n{";
     let headers = [("content-type", "multipart/form-data; boundary=Xx")];
-    let refused = call(&client, "POST", "/data/s/import", &headers, &cut[..]).await;
+    let refused = call(client, "POST", "/data/s/import", &headers, &cut[..]).await;
     assert!(
         refused.status >= 400 && refused.text().contains("ends too early"),
         "{}: {}",

@@ -293,7 +293,6 @@ async fn assets_are_kept_for_ever_under_an_address_that_names_their_content() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -374,6 +373,10 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
         303,
         "the old cookie opens nothing"
     );
+    assert_sign_in_form_is_guarded(&browser).await;
+}
+
+async fn assert_sign_in_form_is_guarded(browser: &Browser) {
     let wrong = browser
         .post(
             "/sign-in",
@@ -407,7 +410,6 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn users_are_added_changed_and_removed_by_forms() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -431,37 +433,7 @@ async fn users_are_added_changed_and_removed_by_forms() {
         page.contains("The user is added.") && page.contains("value=\"operate\" checked"),
         "{page}"
     );
-    for (fields, status, says) in [
-        (&bob[..], 409, "There is a user <code>bob b</code> already"),
-        (&[("name", "eve")], 422, "Choose what it may do"),
-        (
-            &[
-                ("name", "eve"),
-                ("scope", "data"),
-                ("password", "short"),
-                ("again", "short"),
-            ],
-            422,
-            "characters at least",
-        ),
-        (
-            &[("name", "eve\n"), ("scope", "data")],
-            422,
-            "othing was changed",
-        ),
-    ] {
-        let refused = ann.post("/settings/users", fields).await;
-        assert!(
-            refused.status == status && refused.text().contains("role=\"alert\""),
-            "{}",
-            refused.text()
-        );
-        let page = refused.text();
-        assert!(
-            page.to_lowercase().contains(&says.to_lowercase()),
-            "{says} not in {page}"
-        );
-    }
+    assert_bad_users_are_refused(&ann, &bob).await;
     let user = Browser::signed_in(&node, "carl", &["data"]).await;
     assert_eq!(user.get("/").await.status, 200);
     let refused = user.get("/settings/users").await;
@@ -532,8 +504,41 @@ async fn users_are_added_changed_and_removed_by_forms() {
     );
 }
 
+async fn assert_bad_users_are_refused(ann: &Browser, bob: &[(&str, &str)]) {
+    for (fields, status, says) in [
+        (bob, 409, "There is a user <code>bob b</code> already"),
+        (&[("name", "eve")], 422, "Choose what it may do"),
+        (
+            &[
+                ("name", "eve"),
+                ("scope", "data"),
+                ("password", "short"),
+                ("again", "short"),
+            ],
+            422,
+            "characters at least",
+        ),
+        (
+            &[("name", "eve\n"), ("scope", "data")],
+            422,
+            "othing was changed",
+        ),
+    ] {
+        let refused = ann.post("/settings/users", fields).await;
+        assert!(
+            refused.status == status && refused.text().contains("role=\"alert\""),
+            "{}",
+            refused.text()
+        );
+        let page = refused.text();
+        assert!(
+            page.to_lowercase().contains(&says.to_lowercase()),
+            "{says} not in {page}"
+        );
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::too_many_lines, reason = "one scenario")]
 async fn everyone_who_is_signed_in_changes_their_own_password() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
@@ -545,22 +550,7 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
             .post("/sign-in", &[("name", name), ("password", PASSWORD)])
             .await;
         elsewhere.keep_cookie(&signed_in);
-        let page = here.page("/settings/password").await;
-        assert!(
-            page.contains("Current password") && page.contains("Sign out"),
-            "{page}"
-        );
-        // Who may not see how the node runs does not learn it here either.
-        assert_eq!(
-            page.contains("Cannot lose a machine now"),
-            scope != "device:read",
-            "{page}"
-        );
-        assert_eq!(
-            page.contains("data-stream"),
-            scope != "device:read",
-            "{page}"
-        );
+        assert_password_page_fits_scope(&here, scope).await;
         let fields =
             |current, new, again| [("current", current), ("password", new), ("again", again)];
         for (fields, status, says) in [
@@ -636,6 +626,25 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
     assert!(
         page.status == 200 && page.text().contains("a token, which has no password"),
         "{page:?}"
+    );
+}
+
+async fn assert_password_page_fits_scope(browser: &Browser, scope: &str) {
+    let page = browser.page("/settings/password").await;
+    assert!(
+        page.contains("Current password") && page.contains("Sign out"),
+        "{page}"
+    );
+    // Who may not see how the node runs does not learn it here either.
+    assert_eq!(
+        page.contains("Cannot lose a machine now"),
+        scope != "device:read",
+        "{page}"
+    );
+    assert_eq!(
+        page.contains("data-stream"),
+        scope != "device:read",
+        "{page}"
     );
 }
 
