@@ -139,7 +139,7 @@ pub fn control_command(bytes: &[u8]) {
             Command::from_bytes(&command.to_bytes()),
             Ok(command.clone())
         );
-        assert!(!command.in_words().is_empty() || command.inner().is_some());
+        assert!(!command.describe().is_empty() || command.inner().is_some());
         let before = state.clone();
         match state.apply(command) {
             Ok(Applied::Unchanged | Applied::AdmittedBefore(_)) | Err(_) => {
@@ -223,7 +223,7 @@ pub fn control(bytes: &[u8]) {
             Request::Piece { membership, .. } => drop(membership.to_stored_membership()),
             Request::Vote { .. }
             | Request::Propose(_)
-            | Request::HearLeader { .. }
+            | Request::PreVoteCheck { .. }
             | Request::ReadIndex
             | Request::Contact
             | Request::HasLostVote

@@ -263,7 +263,7 @@ impl Updates {
 
         if replaced.is_some() {
             self.control
-                .record_audit(caller, record, preview.in_words())
+                .record_audit(caller, record, preview.describe())
                 .await?;
         }
         Ok(self.view())

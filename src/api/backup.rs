@@ -32,7 +32,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::ImportProgress;

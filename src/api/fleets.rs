@@ -23,7 +23,7 @@ use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 const FLEET_PARAM: Param = Param::from_pattern(FLEET_PATH);
 const DEVICE_PARAM: Param = Param::from_pattern("/v1/fleets/{name}/devices/{id}");

@@ -484,7 +484,7 @@ pub async fn program_heartbeat(
         }
     };
 
-    if life.name != name || timeout_ms.is_some_and(|ms| ms != life.patience_ms) {
+    if life.name != name || timeout_ms.is_some_and(|ms| ms != life.timeout_ms) {
         return Err(TaskError::invalid(
             "life",
             "keeps the name and the patience that it began with",

@@ -29,12 +29,12 @@ use ringfort_proto::app::{
 use ringfort_proto::change_log::sink::SinkCommand;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::answer;
+use ringfort_runtime::cluster::queries::answer;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
@@ -183,7 +183,7 @@ impl Deployments {
             return Ok(bytes);
         }
 
-        let request = Question::PlannedPackage(sha256.to_owned());
+        let request = DiagnosisQuery::PlannedPackage(sha256.to_owned());
         let (answers, _) = self
             .cluster
             .ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
@@ -197,7 +197,7 @@ impl Deployments {
         Ok(found.ok_or_else(|| Reason::Conflict.because(why))?.into())
     }
 
-    /// Responds to [`Question::PlannedPackage`] with base64 text, or with null.
+    /// Responds to [`DiagnosisQuery::PlannedPackage`] with base64 text, or with null.
     pub fn handle_package_request(&self, sha256: &str) -> DiagnosisResponse {
         answer(&self.planned_here(sha256).map(|bytes| codec::base64(&bytes)))
     }
@@ -590,7 +590,7 @@ impl Deployments {
     /// respond fetches the package when it is back.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
-        let request = Question::App(AppRequest::Stage(package.id));
+        let request = DiagnosisQuery::App(AppRequest::Stage(package.id));
         let (responses, _) = self
             .cluster
             .ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) })

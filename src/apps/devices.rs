@@ -21,7 +21,7 @@ use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::Response;
 use http::request::Parts;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -594,7 +594,7 @@ impl Host {
             if state.current_app()?.at_ms.abs_diff(at_ms) < SINGLE_DEVICE_ROLLBACK_DELAY_MS {
                 return Ok(());
             }
-            let request = Question::App(AppRequest::Tally { revision });
+            let request = DiagnosisQuery::App(AppRequest::Tally { revision });
             let (all, _) = self
                 .cluster
                 .ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() })

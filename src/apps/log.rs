@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::source::{Source, WITHHELD};
 use ringfort_base::time::WallTime;
 use ringfort_base::{schema, sort};
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 const LINES_MAX: usize = 1000;
 /// The size limit of the log. The whole log fits into one message between nodes, even if JSON

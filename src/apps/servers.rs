@@ -119,7 +119,7 @@ impl Servers {
             name: name.to_owned(),
             server,
         };
-        let text = text.unwrap_or_else(|| command.in_words());
+        let text = text.unwrap_or_else(|| command.describe());
         self.control
             .submit_with_text(caller, text, Command::App(command))
             .await
@@ -552,7 +552,7 @@ fn stays_under_base_url(path: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_audit_tells_a_new_path_and_a_lost_secret_without_showing_them() {
+    fn the_audit_records_a_new_path_and_a_lost_secret_without_showing_them() {
         let server = |url: &str, secret: Option<&str>| super::Server {
             url: url.to_owned(),
             header: "authorization".to_owned(),

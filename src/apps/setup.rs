@@ -213,7 +213,7 @@ impl<'p> Setup<'p> {
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
     /// `path` is the manifest entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
-        let description = command.in_words_at(&self.state);
+        let description = command.describe_at(&self.state);
         if self
             .state
             .apply(command.clone())

@@ -24,10 +24,10 @@ use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -200,7 +200,7 @@ impl Host {
         };
         let (pages, unanswered) = cluster
             .ask_all(
-                Question::App(AppRequest::Log(after.clone())),
+                DiagnosisQuery::App(AppRequest::Log(after.clone())),
                 DIAGNOSIS_TIMEOUT,
                 own,
             )
@@ -256,7 +256,7 @@ impl Host {
         state: &State,
     ) -> (Vec<AppMachineStatus>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
-        let request = Question::App(AppRequest::Status { revision });
+        let request = DiagnosisQuery::App(AppRequest::Status { revision });
         self.cluster
             .ask_all(
                 request,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::secrets::AppSecret;
 use ringfort_base::schema;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AppStatus {

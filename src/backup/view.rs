@@ -13,10 +13,10 @@ use super::{BackupFile, Backups, files};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{sort, units};
 use ringfort_proto::control::restore::quoted;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::Who;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::worker;
 
 /// The most backups that a machine lists in one response.
@@ -142,7 +142,7 @@ impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut all, unanswered) = self
             .cluster
-            .ask_all(Question::Backups, DIAGNOSIS_TIMEOUT, self.local_status())
+            .ask_all(DiagnosisQuery::Backups, DIAGNOSIS_TIMEOUT, self.local_status())
             .await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         self.record_survey(&all, unanswered.is_empty());

@@ -12,14 +12,14 @@ struct CpuTicks {
     total: u64,
 }
 
-/// Measures the processor load between two calls of [`Busy::look`].
+/// Measures the processor load between two calls of [`Busy::sample`].
 #[derive(Debug, Default)]
 pub struct Busy(Option<CpuTicks>);
 
 impl Busy {
     /// The percentage of processor time used since the previous call. 0 at the first call, and if
     /// the counters are unreadable.
-    pub fn look(&mut self) -> u8 {
+    pub fn sample(&mut self) -> u8 {
         let now = fs::read_to_string(PROC_STAT)
             .ok()
             .as_deref()
@@ -70,7 +70,7 @@ mod tests {
     use super::{Busy, parse, percent};
 
     #[test]
-    fn a_machine_is_as_busy_as_its_processors_were_since_the_last_look() {
+    fn a_machine_is_as_busy_as_its_processors_were_since_the_last_sample() {
         let before = parse("cpu  100 0 100 700 100 0 0 0 5 5\ncpu0 1 1 1 1 1 1 1 1").unwrap();
         let now = parse("cpu  150 0 125 710 115 0 0 0 9 9\n").unwrap();
         assert_eq!(percent(before, now), 75);
@@ -87,9 +87,9 @@ mod tests {
     }
 
     #[test]
-    fn the_first_look_says_nothing() {
+    fn the_first_sample_has_no_load() {
         let mut busy = Busy::default();
-        assert_eq!(busy.look(), 0);
-        assert!(busy.look() <= 100);
+        assert_eq!(busy.sample(), 0);
+        assert!(busy.sample() <= 100);
     }
 }

@@ -213,11 +213,11 @@ mod tests {
         let file = dir.path().join("file");
         fs::write(&file, "12345").unwrap();
         assert_eq!(read(&file, 5, Privacy::Public).unwrap(), b"12345");
-        let says = |path: &Path, max| read(path, max, Privacy::Public).unwrap_err().to_string();
-        assert!(says(&file, 4).contains("more than 4 bytes"));
+        let error_of = |path: &Path, max| read(path, max, Privacy::Public).unwrap_err().to_string();
+        assert!(error_of(&file, 4).contains("more than 4 bytes"));
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        assert!(says(&link, 5).contains("a symbolic link"));
+        assert!(error_of(&link, 5).contains("a symbolic link"));
         let pipe = dir.path().join("pipe");
         rustix::fs::mknodat(
             rustix::fs::CWD,
@@ -227,11 +227,11 @@ mod tests {
             0,
         )
         .unwrap();
-        assert!(says(&pipe, 5).contains("a pipe, socket or device"));
-        assert!(says(Path::new("/dev/zero"), 5).contains("a pipe, socket or device"));
-        assert!(says(dir.path(), 5).contains("a directory"));
-        assert!(says(Path::new("/proc/self/environ"), 100_000).contains("the kernel's"));
-        assert!(says(&dir.path().join("none"), 5).contains("No such file"));
+        assert!(error_of(&pipe, 5).contains("a pipe, socket or device"));
+        assert!(error_of(Path::new("/dev/zero"), 5).contains("a pipe, socket or device"));
+        assert!(error_of(dir.path(), 5).contains("a directory"));
+        assert!(error_of(Path::new("/proc/self/environ"), 100_000).contains("the kernel's"));
+        assert!(error_of(&dir.path().join("none"), 5).contains("No such file"));
     }
 
     #[test]

@@ -67,15 +67,15 @@ mod tests {
             ],
             [None, None]
         );
-        let said = super::forbids(Some(FILE_BYTES_NEEDED - 1)).unwrap();
+        let message = super::forbids(Some(FILE_BYTES_NEEDED - 1)).unwrap();
         assert!(
-            said.contains("nothing was changed") && said.contains("134217727 bytes"),
-            "{said}"
+            message.contains("nothing was changed") && message.contains("134217727 bytes"),
+            "{message}"
         );
     }
 
     #[test]
-    fn only_an_error_about_the_size_of_a_file_is_told_as_the_limit() {
+    fn only_an_error_about_the_size_of_a_file_is_reported_as_the_limit() {
         let large = io::Error::from(Errno::FBIG);
         let full = io::Error::from(Errno::NOSPC);
         assert_eq!(

@@ -172,7 +172,7 @@ pub struct CrashContext {
     /// The last panic, if any.
     pub panic: Option<PanicRecord>,
     /// The number of the last panic that the worker reported itself.
-    pub told: u64,
+    pub last_reported: u64,
 }
 
 /// Creates an empty crash buffer. Fails on a kernel without `memfd`, or without free memory.
@@ -256,7 +256,7 @@ impl CrashBuffer {
             log: self.read_ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
             events: self.read_ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
             panic: self.read_slot(Slot::Panic),
-            told: self.word(word::PANICS_REPORTED),
+            last_reported: self.word(word::PANICS_REPORTED),
             who,
         }
     }

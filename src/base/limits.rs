@@ -120,10 +120,10 @@ pub const FLAPS_WINDOW: Duration = Duration::from_secs(60);
 /// A node counts as recently seen if its status arrived within this time. Each of its messages
 /// carries that status, several times a second, and a node is declared down only after a longer
 /// silence.
-pub const HEARD_LATELY: Duration = Duration::from_secs(2);
+pub const RECENT_CONTACT: Duration = Duration::from_secs(2);
 /// A node from which no message has ever arrived is reported down only this long after it became
 /// known, because it may still be starting.
-pub const UNHEARD_DOUBT: Duration = Duration::from_secs(5);
+pub const SILENCE_SUSPECT_AFTER: Duration = Duration::from_secs(5);
 /// Clocks that differ by more than this raise an alarm. Gossip about a clock is up to six seconds
 /// old.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10);

@@ -209,7 +209,7 @@ mod tests {
                 Ok(good.to_owned())
             );
         }
-        for (bad, says) in [
+        for (bad, error_of) in [
             ("http://0.0.0.0:7480", "write https://0.0.0.0:7480"),
             ("http://[::]:7480", "write https://[::]:7480"),
             ("10.0.0.5:7480", "write https://10.0.0.5:7480"),
@@ -226,7 +226,7 @@ mod tests {
             ("", "not of the form"),
         ] {
             let error = Listen::parse(bad).unwrap_err();
-            assert!(error.contains(says), "{bad}: {error}");
+            assert!(error.contains(error_of), "{bad}: {error}");
         }
     }
 }

@@ -51,7 +51,7 @@ pub fn met_within(window: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_what_says_that_there_may_be_no_more_files_is_noted() {
+    fn only_errors_about_the_limit_of_open_files_are_recorded() {
         let window = std::time::Duration::from_secs(3600);
         super::note(&std::io::Error::from_raw_os_error(2));
         assert!(!super::met_within(window));

@@ -46,7 +46,7 @@ fn strip_deleted_suffix(path: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_file_that_is_gone_is_told_from_one_that_is_there() {
+    fn a_deleted_file_is_distinguished_from_an_existing_one() {
         assert_eq!(
             super::strip_deleted_suffix("/usr/bin/ringfort (deleted)"),
             Some("/usr/bin/ringfort")

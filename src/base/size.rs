@@ -27,7 +27,7 @@ pub fn parse_limit(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a limit as [`parse_limit`] reads it, rounded up to whole KiB.
-pub fn limit_in_words(bytes: u64) -> String {
+pub fn describe_limit(bytes: u64) -> String {
     let (name, unit) = UNITS
         .into_iter()
         .find(|(_, unit)| bytes.is_multiple_of(*unit))
@@ -41,12 +41,12 @@ pub fn limit_in_words(bytes: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{limit_in_words, parse_limit};
+    use super::{describe_limit, parse_limit};
 
     #[test]
     fn a_limit_is_read_as_it_is_written() {
         for text in ["none", "1536KiB", "64MiB", "2GiB"] {
-            assert_eq!(limit_in_words(parse_limit(text).unwrap()), text);
+            assert_eq!(describe_limit(parse_limit(text).unwrap()), text);
         }
         assert!(parse_limit("64").is_err() && parse_limit("64MB").is_err());
     }

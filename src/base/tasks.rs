@@ -251,7 +251,7 @@ pub fn polls() -> u64 {
 }
 
 /// The statistics of all groups, sorted by name.
-pub fn look() -> Vec<TaskStats> {
+pub fn snapshot() -> Vec<TaskStats> {
     let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
     let stats_of = |(name, group): (&&'static str, &Arc<TaskGroup>)| {
         let last = group.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -275,7 +275,7 @@ pub fn look() -> Vec<TaskStats> {
 
 /// Records the current busy times for [`window`].
 pub fn sample() {
-    let busy = look()
+    let busy = snapshot()
         .into_iter()
         .map(|stats| (stats.name, stats.busy))
         .collect();

@@ -229,7 +229,7 @@ struct TaskClient<'a> {
 impl TaskClient<'_> {
     /// The time between SIGTERM and the end of the lease.
     fn grace(&self) -> Duration {
-        Duration::from_millis(self.session.patience_ms / 5)
+        Duration::from_millis(self.session.timeout_ms / 5)
     }
 
     fn print_message(&mut self, message: &str) {
@@ -337,7 +337,7 @@ impl TaskClient<'_> {
     /// Keeps extending `until` by heartbeats. Returns when the node refuses one.
     async fn renew(&mut self, fence: u64, until: &Cell<BootTime>) {
         // Renew at least once a second, so that pausing the task takes effect soon.
-        let interval = Duration::from_millis((self.session.patience_ms / 10).min(1000));
+        let interval = Duration::from_millis((self.session.timeout_ms / 10).min(1000));
         loop {
             match self
                 .post("beat", Some(json!(TaskHeartbeat { fence })))

@@ -465,7 +465,7 @@ fn print_fleets(Fleets { fleets }: Fleets) {
             format!("{}/s", fleet.rate),
             fleet.fingerprints.join(" "),
             fleet.blocked.to_string(),
-            size::limit_in_words(fleet.volume),
+            size::describe_limit(fleet.volume),
         ]
     };
     print_table(
@@ -483,7 +483,7 @@ fn print_fleet(fleet: FleetView) {
         ("read", fleet.read.join(" ")),
         ("write", fleet.write.join(" ")),
         ("rate", format!("{}/s", fleet.rate)),
-        ("volume", size::limit_in_words(fleet.volume)),
+        ("volume", size::describe_limit(fleet.volume)),
         ("blocked", fleet.blocked.to_string()),
     ]);
     output::warnings(&fleet.warnings);

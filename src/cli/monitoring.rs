@@ -12,7 +12,7 @@ use ringfort_base::units::{lasting, latency};
 use ringfort_diagnostics::availability::{AvailabilityView, OutageView};
 use ringfort_diagnostics::trends::load::{KeyView, LoadView, PoolView};
 use ringfort_diagnostics::trends::view::{OutcomesView, SeriesView};
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::outcomes::extremes::SlowRequest;
 
 #[derive(Subcommand, Debug)]
@@ -70,7 +70,7 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
             output::line(format_args!(""));
             let row = |series: SeriesView| {
                 let [minute, hour, day] = [series.last_minute, series.last_hour, series.last_day]
-                    .map(|mean| series.in_words(mean));
+                    .map(|mean| series.describe(mean));
                 [minute, hour, day, series.mean_time(), series.text]
             };
             print_table(

@@ -14,7 +14,7 @@ use crate::table::shown;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
-use ringfort_diagnostics::rescue::look::{DataLocation, State, Well};
+use ringfort_diagnostics::rescue::summary::{DataLocation, State, Well};
 use ringfort_net::client::full_body;
 use ringfort_store::data_dir;
 

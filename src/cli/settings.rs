@@ -316,7 +316,7 @@ fn print_contacts(all: ContactList) {
         [
             contact.address.clone(),
             contact.route(),
-            contact.machines_in_words(),
+            contact.describe_machines(),
             contact.purpose,
         ]
     };

@@ -217,7 +217,7 @@ impl Durability {
 
         let mut doubts = self.doubts.lock();
         if let Some(gap) = find_gap(remembered.data, data, opened.data) {
-            tracing::error!(%from, gap = gap.in_words(), "the journal is not what it was");
+            tracing::error!(%from, gap = gap.describe(), "the journal is not what it was");
             self.cluster.set_whole(false);
             doubts.data = Some(doubt_with_gap(
                 gap,
@@ -226,7 +226,7 @@ impl Durability {
             ));
         }
         if let Some(gap) = find_gap(remembered.control, control, opened.control) {
-            tracing::error!(%from, gap = gap.in_words(), "the control journal is not what it was");
+            tracing::error!(%from, gap = gap.describe(), "the control journal is not what it was");
             self.control.group.set_vote_guard(VoteGuard::Asking);
             doubts.control = Some(doubt_with_gap(
                 gap,

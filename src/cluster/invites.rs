@@ -124,7 +124,7 @@ impl<'g> Invites<'g> {
             .propose_audited(
                 caller,
                 record,
-                command.in_words_at(&self.group.state()),
+                command.describe_at(&self.group.state()),
                 command,
             )
             .await?;

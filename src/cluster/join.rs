@@ -512,7 +512,7 @@ impl Joins {
         };
 
         let command = Command::Cluster(Change::Admit(Box::new(admission)));
-        let audit_text = command.in_words();
+        let audit_text = command.describe();
         let state = self.control.state();
         let record = command.audit_record(&state);
         Ok(self

@@ -254,7 +254,7 @@ impl PeerExits {
 
 /// Describes the reason, with the time of the node's last gossip if that is known.
 fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
-    let words = reason.in_words();
+    let words = reason.describe();
     let Some(at) = last_gossip else {
         return words.to_owned();
     };
@@ -268,7 +268,7 @@ fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
         | Reason::Unsupported => {
             format!("{words}; the last news of it came at {at}")
         }
-        Reason::Answers | Reason::OneProbe | Reason::NoAnswer | Reason::NeverHeard => {
+        Reason::Answers | Reason::OneProbe | Reason::NoAnswer | Reason::NoContact => {
             format!("vanished without a word: it {words}, and the last news of it came at {at}")
         }
     }
@@ -279,7 +279,7 @@ mod tests {
     use ringfort_proto::cluster::member::view::Reason;
 
     #[test]
-    fn who_said_that_it_restarts_has_not_vanished_without_a_word() {
+    fn a_node_that_announced_its_restart_has_not_vanished() {
         let at = Some("2026-11-29T18:00:00Z");
         let silent = super::describe_down(Reason::NoAnswer, at);
         assert!(

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_of_which_a_part_stands_is_told_apart_from_one_that_is_gone() {
+    fn a_partly_connected_link_is_distinguished_from_a_broken_one() {
         let reach = Reach::default();
         let [up, down] = [LaneState::Up, LaneState::Down];
         assert_eq!(reach.note(&link([up; 4])), Link::Good);

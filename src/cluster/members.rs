@@ -25,7 +25,7 @@ use ringfort_base::{listen, release, schema};
 use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::wire::Lane;
-use ringfort_observe::alarm::judge::Lateness;
+use ringfort_observe::alarm::detect::Lateness;
 use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
 use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
 use ringfort_proto::cluster::member::{Effect, Membership as Detector, Setup, message};
@@ -189,7 +189,7 @@ impl Membership {
         changes
             .map(|change| PastView {
                 state: status_name(change.status),
-                reason: change.reason.in_words(),
+                reason: change.reason.describe(),
                 since: change.at.rfc3339(),
             })
             .collect()
@@ -559,7 +559,7 @@ impl Gossiper {
         self.membership
             .lateness
             .lock()
-            .look(time::millis(MEMBERS_TICK), time::millis(lag));
+            .observe(time::millis(MEMBERS_TICK), time::millis(lag));
 
         let view = self.membership.control.view();
         let figures = self.membership.cluster.own_load();

@@ -8,7 +8,7 @@ use ringfort_proto::message::Notice;
 impl Membership {
     /// Dials a member at these addresses as well as at those in the control state. This admits no
     /// new node.
-    pub fn look_for(&self, node: NodeId, reported: Vec<String>) {
+    pub fn dial_at(&self, node: NodeId, reported: Vec<String>) {
         let state = self.control.state();
         let Some(member) = state.member(node) else {
             return;
@@ -38,7 +38,7 @@ impl Membership {
     /// Handles a node that cannot reach the leader: dials it at its reported addresses, and sends
     /// it those of the others.
     pub fn handle_address_notice(&self, from: NodeId, addresses: Vec<String>) {
-        self.look_for(from, addresses);
+        self.dial_at(from, addresses);
 
         let state = self.control.state();
         let mut nodes = Vec::new();

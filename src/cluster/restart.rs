@@ -12,7 +12,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::State;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::message::Request;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -72,7 +72,7 @@ impl Restarts {
             self.restart_on_request().await
         } else {
             self.cluster
-                .ask_json(node, Question::Restart, RESTART_REQUEST_TIMEOUT)
+                .ask_json(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
                 .await
                 .map(drop)
         };

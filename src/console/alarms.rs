@@ -64,7 +64,7 @@ fn views(alarms: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
 }
 
 /// Returns the cause, the advice and the remedy, worded for a reader without a shell.
-fn in_words(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
+fn describe(alarm: &AlarmDocument) -> (String, String, Option<Remedy>) {
     let remedy = Code::named(&alarm.code).map(|code| Remedy::of(code, alarm.node, &alarm.facts()));
 
     // An app's own alarm keeps the advice that its vendor wrote.
@@ -89,11 +89,11 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
         Some(_) | None => None,
     };
 
-    let (cause, to_do, remedy) = in_words(root);
+    let (cause, to_do, remedy) = describe(root);
     let (to_do, more) = first_sentence(&to_do);
     let consequences = others
         .iter()
-        .map(in_words)
+        .map(describe)
         .map(|(cause, to_do, _)| format!("{cause} {to_do}"));
 
     let shows_cause = code.is_some_and(|code| {

@@ -229,7 +229,7 @@ mod tests {
     use super::{bucket_url, escape, key_url, shown, shown_short};
 
     #[test]
-    fn what_cannot_be_seen_is_escaped_and_nothing_looks_like_something_else() {
+    fn invisible_characters_are_escaped_without_ambiguity() {
         for (key, seen) in [
             (&b"EDDF"[..], "EDDF"),
             ("käse/中".as_bytes(), "käse/中"),

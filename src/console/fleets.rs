@@ -98,7 +98,7 @@ impl FleetsPage {
             (Some(fleet), "read") => fleet.read.join("\n"),
             (Some(fleet), "write") => fleet.write.join("\n"),
             (Some(fleet), "rate") => fleet.rate.to_string(),
-            (Some(fleet), "volume") => size::limit_in_words(fleet.volume),
+            (Some(fleet), "volume") => size::describe_limit(fleet.volume),
             _ => String::new(),
         }
     }

@@ -36,7 +36,7 @@ pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
     let bytes = std::fs::read(path(dir)).ok()?;
     let copy = snapshot::decode(&bytes).ok()?;
 
-    let identity = copy.state.birth.as_ref()?;
+    let identity = copy.state.cluster_identity.as_ref()?;
     if identity.cluster != cluster {
         return None;
     }

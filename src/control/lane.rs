@@ -173,7 +173,7 @@ impl Link {
                 Response::Appended(_)
                     | Response::Piece(_)
                     | Response::PieceFromStart
-                    | Response::Heard
+                    | Response::Ack
                     | Response::NotIntroduced
                     | Response::Diverged
             );

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lead_is_held_since_the_questions_began_that_a_majority_answered() {
+    fn leadership_counts_from_the_start_of_the_requests_that_a_majority_answered() {
         let match_indexes = MatchIndexes::new(1);
         let now = time::mono();
         let ago = |ms| now.checked_sub(Duration::from_millis(ms)).unwrap();

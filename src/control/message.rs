@@ -65,7 +65,7 @@ pub enum Request {
     /// Forwards an encoded command to the leader. The receiver never forwards it again.
     Propose(Blob),
     /// The pre-vote: checks whether the receiver still has a live leader.
-    HearLeader {
+    PreVoteCheck {
         /// The sender's last entry.
         last: Option<EntryId>,
     },
@@ -123,7 +123,7 @@ pub enum Response {
     Proposed(Proposed),
     /// Whether the pre-vote is granted: the responder has no live leader, and would vote for the
     /// sender.
-    HearNone(bool),
+    PreVoteGranted(bool),
     /// The commit index plus one.
     ReadIndex(u64),
     Contact {
@@ -134,7 +134,7 @@ pub enum Response {
     },
     Status(Box<Status>),
     /// Acknowledges a request that has no other result.
-    Heard,
+    Ack,
     /// The sender's generation is outdated.
     Over,
     /// The request cannot be served now, for this reason.

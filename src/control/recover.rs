@@ -220,10 +220,10 @@ pub async fn request_status(
         | Response::Piece(_)
         | Response::PieceFromStart
         | Response::Proposed(_)
-        | Response::HearNone(_)
+        | Response::PreVoteGranted(_)
         | Response::ReadIndex(_)
         | Response::Contact { .. }
-        | Response::Heard
+        | Response::Ack
         | Response::HasLostVote(_)
         | Response::NotIntroduced
         | Response::Diverged

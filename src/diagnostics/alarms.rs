@@ -27,7 +27,7 @@ use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
-use ringfort_observe::alarm::judge::{CpuThrottling, PageFaults, RefusedThreads, Stall};
+use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
     Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge, machine_prefix,
 };
@@ -763,7 +763,7 @@ impl Alarms {
             .map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
 
         let has_jump_finding = |node| node == me && jump_finding.is_some();
-        let skewed = judge::skewed(&offsets, me);
+        let skewed = detect::skewed(&offsets, me);
         let own_behind_ms = skewed
             .iter()
             .find(|(node, _)| *node == me)

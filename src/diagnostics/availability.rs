@@ -23,10 +23,10 @@ use ringfort_observe::availability::{Record, Since, Span, Summary};
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::dates;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
@@ -242,7 +242,7 @@ impl Availability {
     pub async fn view(&self) -> AvailabilityView {
         let (records, unanswered) = self
             .cluster
-            .ask_all(Question::Availability, DIAGNOSIS_TIMEOUT, async {
+            .ask_all(DiagnosisQuery::Availability, DIAGNOSIS_TIMEOUT, async {
                 self.record()
             })
             .await;

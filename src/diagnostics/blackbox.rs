@@ -34,7 +34,7 @@ use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::drill::spare;

@@ -11,9 +11,9 @@ use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_features::site::line;
 use ringfort_net::call::Endpoint;
 use ringfort_net::resolve;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::hub::HubClient;
 use ringfort_runtime::join::join_all;
@@ -54,7 +54,7 @@ impl Contact {
         }
     }
 
-    pub fn machines_in_words(&self) -> String {
+    pub fn describe_machines(&self) -> String {
         Vec::from_iter(self.machines.iter().map(String::as_str)).join(", ")
     }
 }
@@ -175,7 +175,7 @@ impl Contacts {
 
         let (lists, unanswered) = self
             .cluster
-            .ask_all(Question::Contacts, DIAGNOSIS_TIMEOUT, self.local_contacts())
+            .ask_all(DiagnosisQuery::Contacts, DIAGNOSIS_TIMEOUT, self.local_contacts())
             .await;
 
         let mut machines_by_contact = BTreeMap::<Contact, BTreeSet<String>>::new();

@@ -32,7 +32,7 @@ use ringfort_proto::diagnostics::search::CrashSearch;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;

@@ -385,7 +385,7 @@ struct RemovalInbox {
 impl Inbox for RemovalInbox {
     fn message(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) {}
 
-    fn question(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 

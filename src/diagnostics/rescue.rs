@@ -26,11 +26,11 @@ use ringfort_store::{data_dir, identity};
 
 mod bundle;
 pub mod examine;
-pub mod look;
+pub mod summary;
 pub mod people;
 
 use examine::{Examiner, ExaminingView};
-use look::{DataLocation, LOCK_CHECK, Overview};
+use summary::{DataLocation, LOCK_CHECK, Overview};
 use people::SignIns;
 
 /// How long a disk operation may take before the disk is reported as unresponsive.

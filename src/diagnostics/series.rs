@@ -18,7 +18,7 @@ use ringfort_base::tasks;
 use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
-use ringfort_observe::alarm::judge::Syncs;
+use ringfort_observe::alarm::detect::Syncs;
 use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;

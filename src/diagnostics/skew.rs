@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_store::partition::open::DiskStore;
 
 /// A bucket is skewed if one partition has this share of its keys. An even spread gives each
@@ -52,7 +52,7 @@ impl Skew {
         let local_counts = async { self.local_key_counts(bucket) };
         let (responses, _) = self
             .cluster
-            .ask_all(Question::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, local_counts)
+            .ask_all(DiagnosisQuery::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, local_counts)
             .await;
 
         // Replicas may lag, so use the highest count of each partition.

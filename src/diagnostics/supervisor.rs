@@ -21,7 +21,7 @@ use tokio::signal::unix::SignalKind;
 
 use crate::crashes::{classify, crash_sender, refused_start};
 use crate::logs::Logs;
-use crate::rescue::look::DataLocation;
+use crate::rescue::summary::DataLocation;
 use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;

@@ -20,11 +20,11 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{sort, tick};
 use ringfort_observe::outcomes::history::{History, PARTS, STEP_S};
 use ringfort_observe::outcomes::{Measure, Series};
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcomes;
@@ -170,7 +170,7 @@ impl Trends {
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
         let request = |number| {
             self.cluster.ask_all(
-                Question::Outcomes(number),
+                DiagnosisQuery::Outcomes(number),
                 HISTORY_REQUEST_TIMEOUT,
                 async move { self.part(number) },
             )

@@ -18,7 +18,7 @@ use ringfort_base::sort;
 use ringfort_config::shared;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::app_alarms::AppAlarms;
 use ringfort_runtime::caller::Caller;
@@ -107,7 +107,7 @@ impl Trials {
                 .await?;
         }
 
-        let request = Question::Test(group.name.to_owned());
+        let request = DiagnosisQuery::Test(group.name.to_owned());
         let (mut trials, unanswered) = self
             .cluster
             .ask_all(request, PEER_TIMEOUT, self.test_locally(group.name))

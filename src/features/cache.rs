@@ -211,7 +211,7 @@ impl Cache {
         Ok(self
             .control
             .state()
-            .birth
+            .cluster_identity
             .as_ref()
             .ok_or(NodeError::Busy)?
             .context_secret())
@@ -298,7 +298,7 @@ impl Cache {
         let request = if query.may_compute {
             Ask::Take
         } else {
-            Ask::Look
+            Ask::Peek
         };
         if !self.request_lease(query, computation, request).await? {
             return Ok(Lookup::Computing(computation));

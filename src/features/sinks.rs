@@ -400,7 +400,7 @@ impl SinkService {
     }
 
     /// Handles a request from another node or this one.
-    pub async fn response(&self, request: SinkRequest) -> SinkResponse {
+    pub async fn handle_request(&self, request: SinkRequest) -> SinkResponse {
         if !self.is_ready().await {
             return SinkResponse::NotNow;
         }

@@ -15,11 +15,11 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::Command;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::hub::{HubCommand, HubState, News, Offer};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::{Configuration, Settings};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
@@ -177,7 +177,7 @@ impl Ledger {
     /// Collects the last check-in of each machine that responds, beginning with this one.
     pub(crate) async fn last_check_ins(&self) -> (Vec<LastCheckIn>, Vec<Unanswered>) {
         self.cluster
-            .ask_all(Question::CheckIn, DIAGNOSIS_TIMEOUT, async {
+            .ask_all(DiagnosisQuery::CheckIn, DIAGNOSIS_TIMEOUT, async {
                 self.last_check_in()
             })
             .await

@@ -8,7 +8,7 @@ use crate::ledger::OfferRefusal;
 use ringfort_base::{codec, schema, time};
 use ringfort_proto::control::State;
 use ringfort_proto::hub::{Consent, Offer, OfferKind, RequestRecord, RequestStatus, VersionId};
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Hub")]

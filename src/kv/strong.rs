@@ -39,7 +39,7 @@ use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
-use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
+use ringfort_proto::kv::strong::wire::{Decided, StrongRequest, Step};
 use ringfort_proto::message::{self, Response, Why, WireKey};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -382,10 +382,10 @@ impl Strong {
             }
         }
 
-        let step = Step::Look {
+        let step = Step::Read {
             known: known.as_deref().and_then(|own| cell::settled(Some(own))),
         };
-        let body = Question {
+        let body = StrongRequest {
             key: WireKey::from(key),
             epoch,
             floor: 0,
@@ -577,7 +577,7 @@ impl Strong {
     }
 
     /// Votes on another node's requests. `sent_ms` is on the sender's steady clock.
-    pub async fn answer(&self, mut requests: Vec<Question>, sent_ms: u64) -> Response {
+    pub async fn answer(&self, mut requests: Vec<StrongRequest>, sent_ms: u64) -> Response {
         for request in &mut requests {
             if let Step::Accept(proposal) = &mut request.step {
                 proposal.rebase(sent_ms, SteadyTime::now().as_millis());

@@ -100,7 +100,7 @@ pub trait Inbox: Send + Sync + 'static {
 
     /// Handles a request of an admitted node. It runs to completion even if the caller has given
     /// up.
-    fn question(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
+    fn request(&self, from: NodeId, lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>>;
 
     /// Handles the single request of a machine that has not joined yet. The future is dropped on
     /// timeout.

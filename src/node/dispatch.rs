@@ -7,11 +7,11 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::history::HistoryMark;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, DiagnosisQuery};
 use ringfort_proto::message::{
     Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why,
 };
-use ringfort_runtime::cluster::questions::answer;
+use ringfort_runtime::cluster::queries::answer;
 
 pub(crate) mod inbox;
 
@@ -351,7 +351,7 @@ impl Node {
             }
             Ok(Notice::TheyAreHere { nodes }) => {
                 for (node, addresses) in nodes.into_iter().take(PEERS_MAX) {
-                    self.membership.look_for(node, addresses);
+                    self.membership.dial_at(node, addresses);
                 }
             }
             Ok(Notice::Site(news)) => self.site.hear(*news),
@@ -417,36 +417,36 @@ impl Node {
         }
     }
 
-    async fn handle_diagnostic_query(&self, from: NodeId, query: Question) -> DiagnosisResponse {
+    async fn handle_diagnostic_query(&self, from: NodeId, query: DiagnosisQuery) -> DiagnosisResponse {
         match query {
-            Question::Refusals => answer(&self.refusals.local_refusal_rows()),
-            Question::Availability => answer(&self.availability.record()),
-            Question::Backups => answer(&self.backups.local_status().await),
-            Question::BackupChunk { name, offset } => {
+            DiagnosisQuery::Refusals => answer(&self.refusals.local_refusal_rows()),
+            DiagnosisQuery::Availability => answer(&self.availability.record()),
+            DiagnosisQuery::Backups => answer(&self.backups.local_status().await),
+            DiagnosisQuery::BackupChunk { name, offset } => {
                 self.backups.handle_chunk_request(&name, offset).await
             }
-            Question::FormResult { user, id } => answer(&self.form_results.take_local(&user, &id)),
-            Question::PlannedPackage(sha256) => self.deployments.handle_package_request(&sha256),
-            Question::CrashesSince(since_ms) => {
+            DiagnosisQuery::FormResult { user, id } => answer(&self.form_results.take_local(&user, &id)),
+            DiagnosisQuery::PlannedPackage(sha256) => self.deployments.handle_package_request(&sha256),
+            DiagnosisQuery::CrashesSince(since_ms) => {
                 answer(&self.crash_reports.local_reports_since(since_ms).await)
             }
-            Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
-            Question::S3Upload => answer(&self.s3_backups.announcement()),
-            Question::Locks => answer(&self.configuration.locks()),
-            Question::Outcomes(part) => answer(&self.trends.part(part)),
-            Question::TrustedTime => answer(&self.clock.trusted_ms()),
-            Question::TablesIntact { max_age_ms } => {
+            DiagnosisQuery::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
+            DiagnosisQuery::S3Upload => answer(&self.s3_backups.announcement()),
+            DiagnosisQuery::Locks => answer(&self.configuration.locks()),
+            DiagnosisQuery::Outcomes(part) => answer(&self.trends.part(part)),
+            DiagnosisQuery::TrustedTime => answer(&self.clock.trusted_ms()),
+            DiagnosisQuery::TablesIntact { max_age_ms } => {
                 answer(&self.repair.scrubber.are_tables_intact(max_age_ms))
             }
-            Question::Dependencies => answer(&self.trends.local_dependencies()),
-            Question::Devices(request) => self.fleets.last_seen.handle_peer_request(request).await,
-            Question::Load => answer(&self.trends.own_load()),
-            Question::CheckIn => answer(&self.hub.ledger.last_check_in()),
-            Question::Contacts => answer(&self.contacts.here().await),
-            Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
-            Question::App(request) => self.app.handle_peer_request(request).await,
-            Question::Test(group) => answer(&self.trials.here(&group).await),
-            Question::Restart => match self.restarts.restart_on_request().await {
+            DiagnosisQuery::Dependencies => answer(&self.trends.local_dependencies()),
+            DiagnosisQuery::Devices(request) => self.fleets.last_seen.handle_peer_request(request).await,
+            DiagnosisQuery::Load => answer(&self.trends.own_load()),
+            DiagnosisQuery::CheckIn => answer(&self.hub.ledger.last_check_in()),
+            DiagnosisQuery::Contacts => answer(&self.contacts.here().await),
+            DiagnosisQuery::NewAuthority(sha256) => self.trust.give(from, sha256).await,
+            DiagnosisQuery::App(request) => self.app.handle_peer_request(request).await,
+            DiagnosisQuery::Test(group) => answer(&self.trials.here(&group).await),
+            DiagnosisQuery::Restart => match self.restarts.restart_on_request().await {
                 Ok(()) => answer(&()),
                 Err(reason) => DiagnosisResponse::Refused(reason),
             },

@@ -141,7 +141,7 @@ async fn take_step(
             .record_audit(
                 &Caller::local(),
                 command.audit_record(&control.state()),
-                command.in_words(),
+                command.describe(),
             )
             .await?;
     }

@@ -252,13 +252,13 @@ pub async fn open(
 
     let io_error = |doing| move |source| NodeOpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io_error("asking for randomness"))?;
-    let birth = recovery::JournalIdentity {
+    let journal_identity = recovery::JournalIdentity {
         cluster: identity.cluster,
         node: identity.node,
         generation: 0,
         tag,
     };
-    control_files::prepare(&dir, &identity, birth)?;
+    control_files::prepare(&dir, &identity, journal_identity)?;
     let (memory, marks) = damaged_files::open_memory_and_marks(&dir, &identity)?;
 
     let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
@@ -273,7 +273,7 @@ pub async fn open(
 
     let (way, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(Lanes::new(way.peers.clone()));
-    let (group, report) = open_group(&dir, &identity, birth, &lanes, on_poison()).await?;
+    let (group, report) = open_group(&dir, &identity, journal_identity, &lanes, on_poison()).await?;
     let opened = Opened {
         start,
         data: 0,
@@ -652,18 +652,18 @@ fn start_transport(
 async fn open_group(
     dir: &DataDir,
     identity: &Identity,
-    birth: recovery::JournalIdentity,
+    journal_identity: recovery::JournalIdentity,
     lanes: &Arc<Lanes>,
     on_poison: OnPoison,
 ) -> Result<(Group, Report), NodeOpenError> {
-    let birth = match (identity.born, identity.joined) {
+    let journal_identity = match (identity.born, identity.joined) {
         (true, _) => group::StartMode::Known,
-        (false, false) => group::StartMode::Found(birth),
-        (false, true) => group::StartMode::Join(birth),
+        (false, false) => group::StartMode::Found(journal_identity),
+        (false, true) => group::StartMode::Join(journal_identity),
     };
 
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
-    let opened = Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await;
+    let opened = Group::open(&dir.sub("control"), identity.node, journal_identity, lane, on_poison).await;
     let (group, report) = opened.map_err(NodeOpenError::Control)?;
 
     group.keep_copy(&dir.sub("control"), identity.cluster);
@@ -747,8 +747,8 @@ fn log_replay(journal: &'static str, report: &Report) {
             "an unfinished last write was cut off; it was never acked"
         );
     }
-    for mended in &report.repairs {
-        tracing::warn!(journal, "{mended}");
+    for repaired in &report.repairs {
+        tracing::warn!(journal, "{repaired}");
     }
     tracing::info!(
         journal,

@@ -16,7 +16,7 @@ use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
 use ringfort_proto::resource::{self, Resource};
 
-pub mod judge;
+pub mod detect;
 pub mod rejections;
 pub mod remedy;
 #[cfg(test)]

@@ -336,7 +336,7 @@ impl Series {
     }
 
     /// The [`Self::subject`] with the result.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         if self.result == OK {
             return format!("Successful {} {}", self.lowercase_subject(), self.detail)
                 .trim_end()

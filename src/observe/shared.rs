@@ -148,7 +148,7 @@ pub struct PieceSize {
 pub fn piece_sizes(state: &State) -> Vec<(Id, PieceSize)> {
     // Naming every field makes a new one a compile error until it is counted here.
     let State {
-        birth: identity,
+        cluster_identity: identity,
         buckets,
         next_bucket,
         tokens,

@@ -229,7 +229,7 @@ impl App {
 
 impl AppCommand {
     /// The audit text.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Prepare => "makes room for the packages of an app".to_owned(),
             Self::Activate { version, .. } => {

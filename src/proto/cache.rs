@@ -162,7 +162,7 @@ impl Ticket {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
     Take,
-    Look,
+    Peek,
     /// Waits until the lease is released, or for a short time. It does not take the lease, so the
     /// caller may give up meanwhile.
     Await,
@@ -196,7 +196,7 @@ impl Leases {
                 self.ends.push_back((job, now_ms + LEASE_MS));
             }
             Ask::Release => drop(self.until_ms.remove(&job)),
-            Ask::Take | Ask::Look | Ask::Await => {}
+            Ask::Take | Ask::Peek | Ask::Await => {}
         }
         is_free
     }
@@ -315,7 +315,7 @@ mod tests {
         let mut leases = Leases::default();
         let job = ComputationId(1);
         assert!(
-            leases.ask(job, Ask::Look, 0)
+            leases.ask(job, Ask::Peek, 0)
                 && leases.ask(job, Ask::Take, 0)
                 && leases.ask(ComputationId(2), Ask::Take, 0)
         );

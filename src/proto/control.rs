@@ -145,7 +145,7 @@ pub type SessionKey = [u8; 32];
 #[serde(remote = "Self")]
 pub struct State {
     /// The cluster's identity, which the first command sets and no command changes.
-    pub birth: Option<ClusterIdentity>,
+    pub cluster_identity: Option<ClusterIdentity>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
     /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
     pub next_bucket: u32,
@@ -704,11 +704,11 @@ impl State {
     }
 
     fn bootstrap(&mut self, identity: ClusterIdentity) -> Result<Applied, Refused> {
-        if self.birth.is_some() {
+        if self.cluster_identity.is_some() {
             return Err(Refused::Begun);
         }
 
-        self.birth = Some(identity);
+        self.cluster_identity = Some(identity);
         // Keep higher counters: after a loss of the control state they already exceed every id that
         // it may have issued.
         self.next_bucket = self.next_bucket.max(1);

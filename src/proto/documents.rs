@@ -115,7 +115,7 @@ pub enum DocumentCommand {
 
 impl DocumentCommand {
     /// The audit text: the rest of a sentence that begins with the author.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Put { name, draft } => {
                 let from = draft

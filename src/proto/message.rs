@@ -25,7 +25,7 @@ use crate::kv::object::verified;
 use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
 use crate::kv::rows;
 use crate::kv::strong::operation;
-use crate::kv::strong::wire::{Answer, Decided, Question};
+use crate::kv::strong::wire::{Answer, Decided, StrongRequest};
 use crate::queue::request::{QueueRequest, QueueResponse};
 use crate::site::exchange::News;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
@@ -245,7 +245,7 @@ pub enum Request {
     },
     Sink(Box<SinkRequest>),
     /// Paxos requests for strong keys of any partitions. The response is [`Response::Votes`].
-    Votes(Vec<Question>),
+    Votes(Vec<StrongRequest>),
     /// Asks the receiver to propose this request. The response is [`Response::Decided`].
     HandOver {
         key: WireKey,
@@ -518,7 +518,7 @@ impl_codec!(
     } else if let Request::Merges(merges) = &frame.request {
         merges.iter().map(Merge::approx_size).sum()
     } else if let Request::Votes(requests) = &frame.request {
-        requests.iter().map(Question::approx_size).sum()
+        requests.iter().map(StrongRequest::approx_size).sum()
     } else if let Request::Contexts(keys) = &frame.request {
         keys.iter().map(|(key, _)| key.len() + 4).sum()
     } else {

@@ -84,7 +84,7 @@ impl Terms {
         }
     }
 
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let buckets: Vec<String> = self
             .buckets
             .iter()
@@ -181,13 +181,13 @@ pub enum SiteCommand {
 }
 
 impl SiteCommand {
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Invite(invite) => {
-                format!("invites a second site for {}", invite.terms.in_words())
+                format!("invites a second site for {}", invite.terms.describe())
             }
             Self::Link { link, .. } => {
-                format!("links site {} for {}", link.other, link.terms.in_words())
+                format!("links site {} for {}", link.other, link.terms.describe())
             }
             Self::Remove => "removes the link and the invite for a second site".to_owned(),
             Self::FollowClock { offset_ms } => {

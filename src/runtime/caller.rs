@@ -156,7 +156,7 @@ impl Caller {
         let has = if self.scopes.is_empty() {
             "none".to_owned()
         } else {
-            scope::in_words(&self.scopes)
+            scope::describe(&self.scopes)
         };
 
         Err(NodeError::Forbidden(match (need.scopes(), self.via) {
@@ -279,8 +279,8 @@ impl Caller {
         }
 
         let limits = match &self.device {
-            Some(device) => device.in_words(),
-            None => format!("this token reaches only {}", rights::in_words(&self.only)),
+            Some(device) => device.describe(),
+            None => format!("this token reaches only {}", rights::describe(&self.only)),
         };
         NodeError::Forbidden(format!("{limits}; {why}"))
     }

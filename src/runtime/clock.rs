@@ -10,13 +10,13 @@ use ringfort_base::tick;
 use ringfort_base::time;
 
 use crate::cluster::Cluster;
-use crate::cluster::questions::DIAGNOSIS_TIMEOUT;
+use crate::cluster::queries::DIAGNOSIS_TIMEOUT;
 use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::{drill, procfs, worker};
 use ringfort_base::checksum;
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_store as store;
 
 const CLOCK_TICK: Duration = Duration::from_secs(1);
@@ -93,7 +93,7 @@ impl WallClock {
         while self.trusted_ms().is_none() {
             tick::next(ADOPT_RETRY).await;
             let (times, _) = cluster
-                .ask_all(Question::TrustedTime, DIAGNOSIS_TIMEOUT, async {
+                .ask_all(DiagnosisQuery::TrustedTime, DIAGNOSIS_TIMEOUT, async {
                     None::<u64>
                 })
                 .await;

@@ -17,7 +17,7 @@ use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
-use ringfort_base::limits::{HEARD_LATELY, REPLICAS_MAX};
+use ringfort_base::limits::{RECENT_CONTACT, REPLICAS_MAX};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::round_trips::Pings;
@@ -34,7 +34,7 @@ use ringfort_store::memory::MemoryFile;
 mod clocks;
 pub mod fitness;
 pub mod hints;
-pub mod questions;
+pub mod queries;
 pub mod status;
 pub mod view;
 
@@ -333,7 +333,7 @@ impl Cluster {
             .wire
             .get()
             .and_then(|wire| wire.time_since_received(from));
-        ago.is_some_and(|ago| ago < HEARD_LATELY)
+        ago.is_some_and(|ago| ago < RECENT_CONTACT)
     }
 
     /// Bytes queued for all other nodes.

@@ -157,7 +157,7 @@ impl Control {
 
     /// Commits a command on behalf of a caller, with an audit entry if it changes something.
     pub async fn submit(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let audit_text = command.in_words_at(&self.state());
+        let audit_text = command.describe_at(&self.state());
         self.submit_with_text(caller, audit_text, command).await
     }
 
@@ -223,7 +223,7 @@ impl Control {
         self.commit(
             caller,
             command.audit_record(&self.state()),
-            command.in_words(),
+            command.describe(),
             command,
         )
         .await

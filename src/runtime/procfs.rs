@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_tells_of_this_process() {
+    fn the_kernel_reports_this_process() {
         let me = std::process::id();
         assert!(
             memory(me, None)

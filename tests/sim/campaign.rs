@@ -154,7 +154,7 @@ impl Campaign {
     }
 
     /// For people.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         let pace = self.pace();
         let mut text = format!(
             "{} runs accepted, {} rejected; {:.0} simulated seconds, {:.0} for one of the processor; {} events, {} answers checked, {} writes acked, {} objects repaired, {} tombstones purged",
@@ -220,7 +220,7 @@ impl Campaign {
             };
             text += &format!(
                 "\n{}\nreplay it with: cargo sim --seed {seed}{watched} --trace",
-                report.in_words()
+                report.describe()
             );
         }
         text
@@ -255,7 +255,7 @@ fn processor_time() -> Duration {
 
 impl Report {
     /// For people.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         let verdict = match &self.violation {
             Some(violation) => format!("BROKEN, {:?}: {}", violation.0, violation.1),
             None if self.missed.is_empty() => "all promises held".to_owned(),

@@ -113,11 +113,11 @@ fn main() -> ExitCode {
     if let Some(seed) = seed {
         let report = ringfort_sim::run(&Plan { seed, ..plan });
         report.trace.iter().for_each(|line| println!("{line}"));
-        println!("{}", report.in_words());
+        println!("{}", report.describe());
         return verdict(report.violation.is_none());
     }
     let campaign = Campaign::like(&plan, count);
-    println!("{}", campaign.in_words());
+    println!("{}", campaign.describe());
     verdict(campaign.violation.is_none())
 }
 

@@ -24,11 +24,11 @@ const RARE: [(Mutant, Stall); 2] = [
 fn no_seed_breaks_a_promise() {
     let seeds = std::env::var("RINGFORT_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
     let campaign = Campaign::run(0, seeds, None);
-    println!("{}", campaign.in_words());
+    println!("{}", campaign.describe());
     if let Some((_, report)) = &campaign.violation {
         report.trace.iter().for_each(|line| println!("{line}"));
     }
-    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
     assert_eq!(
         campaign.accepted, seeds,
         "too many runs in which a fault never hit"
@@ -48,7 +48,7 @@ fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
     assert!(
         report.violation.is_none(),
         "seed {seed}: {}",
-        report.in_words()
+        report.describe()
     );
     assert!(
         situations(&report) > 0,
@@ -84,7 +84,7 @@ fn timed_a_thousand_seconds_pass_in_one() {
     ];
     let paces = (0..5).map(|_| {
         let campaign = Campaign::of(0, 20, None, Some(&rough));
-        assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+        assert!(campaign.violation.is_none(), "{}", campaign.describe());
         // On a machine that does the yardstick's work in half a second.
         campaign.pace() * yardstick() / 0.5
     });
@@ -103,7 +103,7 @@ fn late_copies() -> Plan {
 #[test]
 fn a_late_copy_of_a_write_replaces_no_later_write() {
     let campaign = Campaign::like(&late_copies(), 20);
-    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn every_mutant_is_caught() {
         let Some((seed, report)) = &campaign.violation else {
             panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
         };
-        println!("{mutant:?} is caught by seed {seed}: {}", report.in_words());
+        println!("{mutant:?} is caught by seed {seed}: {}", report.describe());
     }
 }
 
@@ -214,7 +214,7 @@ fn every_mutant_that_needs_a_stalled_journal_is_caught() {
             assert!(
                 shipped.violation.is_none(),
                 "{stall:?}, seed {seed}: {}",
-                shipped.in_words()
+                shipped.describe()
             );
             let plan = Plan {
                 seed,
@@ -318,11 +318,11 @@ fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
         },
         100,
     );
-    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
     assert!(
         campaign.accepted == 100 && campaign.announced > 50_000 && campaign.cached > 3600,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
 }
 
@@ -333,7 +333,7 @@ fn a_cache_loses_a_key_whose_tombstone_is_purged_before_the_next_poll() {
         watched: true,
         ..Plan::default()
     });
-    assert!(report.violation.is_none(), "{}", report.in_words());
+    assert!(report.violation.is_none(), "{}", report.describe());
     assert!(
         report.purged_before_poll > 0,
         "the seed no longer has its situation"
@@ -353,7 +353,7 @@ fn a_watch_that_announces_too_early_is_caught() {
         assert!(
             campaign.violation.is_some(),
             "{promise:?}: {}",
-            campaign.in_words()
+            campaign.describe()
         );
     }
 }
@@ -367,11 +367,11 @@ fn every_acknowledged_change_reaches_each_sink() {
         },
         60,
     );
-    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
     assert!(
         campaign.accepted == 60 && campaign.delivered > 10_000,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
 }
 
@@ -412,7 +412,7 @@ fn strong_keys_are_linearizable() {
     assert!(
         campaign.violation.is_none() && campaign.accepted == 40 && campaign.purged > 100,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     let answered: usize = (0..1000).map(|seed| duel::run(seed, None).unwrap()).sum();
     assert!(answered > 48_000, "{answered}");
@@ -428,7 +428,7 @@ fn a_crowd_on_one_strong_key_gets_only_definite_answers() {
         },
         3,
     );
-    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
 }
 
 #[test]
@@ -465,7 +465,7 @@ fn a_late_answer_leaves_no_copy_on_a_former_owner() {
         sinks: true,
         ..Plan::default()
     });
-    assert!(report.violation.is_none(), "{}", report.in_words());
+    assert!(report.violation.is_none(), "{}", report.describe());
 }
 
 #[test]
@@ -480,12 +480,12 @@ fn records_show_what_their_operations_give_and_a_strong_field_keeps_its_bound() 
     assert!(
         campaign.violation.is_none() && campaign.accepted == 25,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     assert!(
         campaign.outlived_a_removal > 100 && campaign.refused_payments > 100 && campaign.purged > 0,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
 }
 
@@ -563,7 +563,7 @@ fn no_current_file_loses_a_chunk_and_all_other_chunks_go() {
     assert!(
         campaign.violation.is_none() && campaign.accepted == 40,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     let counts = campaign.files;
     let all = [
@@ -604,7 +604,7 @@ fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
     assert!(
         campaign.violation.is_none() && campaign.accepted == 40,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     let counts = campaign.objects;
     let all = [
@@ -647,7 +647,7 @@ fn a_queue_answers_as_a_sequential_one_and_every_job_ends() {
     assert!(
         campaign.violation.is_none() && campaign.accepted == 60,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     let counts = campaign.queues;
     let all = [
@@ -690,12 +690,12 @@ fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
     assert!(
         campaign.violation.is_none() && campaign.accepted == 20,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
     assert!(
         campaign.leftovers > 20 && campaign.lost_versions > 20 && campaign.purged > 20,
         "{}",
-        campaign.in_words()
+        campaign.describe()
     );
 }
 
@@ -761,6 +761,6 @@ fn tombstones_are_purged_soon_after_the_last_fault() {
             strong: true,
             ..Plan::default()
         });
-        assert!(report.violation.is_none(), "{}", report.in_words());
+        assert!(report.violation.is_none(), "{}", report.describe());
     }
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::{codec, rng, time};
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -87,7 +87,7 @@ impl FormResults {
             return Ok(None);
         }
 
-        let request = Question::FormResult {
+        let request = DiagnosisQuery::FormResult {
             user: user.to_owned(),
             id: id.to_owned(),
         };

@@ -15,7 +15,7 @@ use ringfort_observe::refusals::{Group, Table, TokenState};
 use serde_json::json;
 
 use ringfort_features::fleets::Fleets;
-use ringfort_observe::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
+use ringfort_observe::alarm::detect::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_observe::alarm::rejections::{ManyRejected, Rejection, Rejections};
 use ringfort_observe::refusals::Last;
 use ringfort_runtime::Runtime;

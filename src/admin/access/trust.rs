@@ -20,11 +20,11 @@ use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::trust::{Replacement, Step, TrustCommand};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, answer};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload};
@@ -312,7 +312,7 @@ impl TrustService {
         let (responses, _) = self
             .cluster
             .ask_all::<Option<Secret>>(
-                Question::NewAuthority(authority),
+                DiagnosisQuery::NewAuthority(authority),
                 DIAGNOSIS_TIMEOUT,
                 async { None },
             )

@@ -28,7 +28,7 @@ use ringfort_proto::control::update::{
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::WORKER_OF;

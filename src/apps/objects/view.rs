@@ -10,9 +10,9 @@ use ringfort_proto::app::AppRequest;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::Json;
 use ringfort_proto::app::turn::Refusal;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::error::NodeError;
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -48,7 +48,7 @@ impl Objects {
         let object = self.resolve_and_authorize(caller, class, id).await?;
         let row = self.stored_row(class, id).await?;
 
-        let request = Question::App(AppRequest::Failure {
+        let request = DiagnosisQuery::App(AppRequest::Failure {
             class: class.to_owned(),
             id: id.to_owned(),
         });

@@ -764,7 +764,7 @@ impl Process {
             };
             let how = format!(
                 "its process ended by {}{sender}",
-                crash::signal_in_words(stack.snapshot.signal)
+                crash::describe_signal(stack.snapshot.signal)
             );
             return Failure::Signal(how, stack);
         }
@@ -775,7 +775,7 @@ impl Process {
         let Some(signal) = status.signal() else {
             return Failure::Process(format!("its process ended with {status}"));
         };
-        let how = format!("its process ended by {}", crash::signal_in_words(signal));
+        let how = format!("its process ended by {}", crash::describe_signal(signal));
         if signal == SIGKILL {
             Failure::Killed(how)
         } else {

@@ -15,10 +15,10 @@ use crate::{Backups, refusal_error};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
 use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::answer;
+use ringfort_runtime::cluster::queries::answer;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
@@ -125,7 +125,7 @@ impl Backups {
         self.detached.lock().clone()
     }
 
-    /// Responds to [`Question::BackupChunk`] with base64 text, which is empty at the end of the
+    /// Responds to [`DiagnosisQuery::BackupChunk`] with base64 text, which is empty at the end of the
     /// file.
     pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
         let read = async {
@@ -230,11 +230,11 @@ impl Backups {
         name: &str,
         offset: u64,
     ) -> Result<Vec<u8>, String> {
-        let question = Question::BackupChunk {
+        let query = DiagnosisQuery::BackupChunk {
             name: name.to_owned(),
             offset,
         };
-        let json = self.cluster.ask_json(node, question, CHUNK_TIMEOUT).await?;
+        let json = self.cluster.ask_json(node, query, CHUNK_TIMEOUT).await?;
         let text = serde_json::from_slice::<String>(&json.0).map_err(|error| error.to_string())?;
         codec::from_base64(&text).ok_or_else(|| "its response is not base64".to_owned())
     }

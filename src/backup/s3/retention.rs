@@ -9,9 +9,9 @@ use super::error::S3Error;
 use super::objects::{Listing, Object};
 use super::{BackupName, S3Backups};
 use ringfort_base::units;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{Saved, Schedule};
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::settings::s3::S3Folder;
 
 /// The timeout for a request that only adds detail to a note. A console page waits for it.
@@ -91,7 +91,7 @@ impl S3Backups {
 
         let (lock, (nodes, _)) = tokio::join!(
             timeout(DETAIL_TIMEOUT, client.describe_lock(surplus.last()?)),
-            cluster.ask_all(Question::S3Upload, DIAGNOSIS_TIMEOUT, async {
+            cluster.ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async {
                 self.announcement()
             }),
         );

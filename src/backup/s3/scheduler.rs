@@ -19,9 +19,9 @@ use super::objects::Listing;
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
 use crate::backup_io_error;
 use ringfort_base::time;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{ENCRYPTED, Saved, Schedule};
-use ringfort_runtime::cluster::questions::DIAGNOSIS_TIMEOUT;
+use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
@@ -208,7 +208,7 @@ impl S3Backups {
         };
         let folder = own.folder;
         let (all, unreachable) = cluster
-            .ask_all(Question::S3Upload, DIAGNOSIS_TIMEOUT, async { own })
+            .ask_all(DiagnosisQuery::S3Upload, DIAGNOSIS_TIMEOUT, async { own })
             .await;
         history
             .peer_uploaded_at

@@ -10,13 +10,13 @@ use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
     /// Whether the worker has a log yet and polls this buffer.
-    pub fn is_heard(&self) -> bool {
+    pub fn has_reader(&self) -> bool {
         self.word(word::WORKER_READS_LOG) != 0
     }
 
     /// Appends a line for the worker after the first `written` bytes. Returns the new total, which
     /// is unchanged if the line does not fit.
-    pub fn say(&self, written: u64, line: &[u8]) -> u64 {
+    pub fn write(&self, written: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = written + bytes.len() as u64;
         let fits = end <= SUPERVISOR_LOG_BYTES
@@ -66,7 +66,7 @@ impl WorkerBuffer {
 
 /// Returns the supervisor's complete lines after offset `from`, or nothing without a crash buffer.
 /// The first call shows the supervisor that the worker is reading.
-pub fn hear(from: u64) -> Vec<u8> {
+pub fn read_from(from: u64) -> Vec<u8> {
     WORKER_BUFFER
         .get()
         .map(|buffer| buffer.read_supervisor_log(from))
@@ -79,12 +79,12 @@ mod tests {
     use crate::limits::SUPERVISOR_LOG_BYTES;
 
     #[test]
-    fn the_worker_hears_each_line_once_and_what_does_not_fit_is_not_said() {
+    fn the_worker_reads_each_line_once_and_an_oversized_line_is_dropped() {
         let (deck, buffer) = pair();
-        assert!(!deck.is_heard());
+        assert!(!deck.has_reader());
         assert_eq!(buffer.read_supervisor_log(0), b"");
-        assert!(deck.is_heard());
-        let written = deck.say(deck.say(0, b"one"), b"two");
+        assert!(deck.has_reader());
+        let written = deck.write(deck.write(0, b"one"), b"two");
         assert_eq!(
             (
                 buffer.read_supervisor_log(0).as_slice(),
@@ -97,8 +97,8 @@ mod tests {
             (8, Vec::new())
         );
         let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - written).unwrap()];
-        assert_eq!(deck.say(written, &long), written, "its end has no room");
-        let full = deck.say(written, &long[1..]);
+        assert_eq!(deck.write(written, &long), written, "its end has no room");
+        let full = deck.write(written, &long[1..]);
         assert_eq!(
             (full, buffer.read_supervisor_log(written).len() as u64),
             (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - written)

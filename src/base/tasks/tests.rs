@@ -4,13 +4,13 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{TaskStats, look, once};
+use super::{TaskStats, snapshot, once};
 use crate::time;
 
-fn looked(name: &str) -> TaskStats {
-    look()
+fn stats_of(name: &str) -> TaskStats {
+    snapshot()
         .into_iter()
-        .find(|looked| looked.name == name)
+        .find(|stats_of| stats_of.name == name)
         .unwrap()
 }
 
@@ -35,12 +35,12 @@ fn turns_shorter_than_a_microsecond_are_measured_too() {
     let began = time::mono();
     (0..TURNS).for_each(|_| assert!(task.as_mut().poll(&mut context).is_pending()));
     let whole = began.elapsed();
-    let looked = looked("test-short");
-    assert_eq!((looked.turns, looked.running), (u64::from(TURNS), 1));
+    let stats_of = stats_of("test-short");
+    assert_eq!((stats_of.turns, stats_of.running), (u64::from(TURNS), 1));
     assert!(
-        looked.busy >= Duration::from_nanos(u64::from(TURNS)),
-        "{looked:?}"
+        stats_of.busy >= Duration::from_nanos(u64::from(TURNS)),
+        "{stats_of:?}"
     );
-    assert!(looked.busy <= whole, "{looked:?} in {whole:?}");
+    assert!(stats_of.busy <= whole, "{stats_of:?} in {whole:?}");
     assert!(task.as_mut().poll(&mut context).is_ready());
 }

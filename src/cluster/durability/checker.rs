@@ -175,7 +175,7 @@ impl DurabilityChecker {
                 tracing::info!("the others know of nothing that this node has not");
             }
             Some(Verdict::Misses(gap)) => {
-                let why = format!("the journal {}", gap.in_words());
+                let why = format!("the journal {}", gap.describe());
                 tracing::error!(
                     why,
                     "this node has lost what it had acked; it gets it back from the others before it serves"
@@ -238,7 +238,7 @@ impl DurabilityChecker {
                 group.set_vote_guard(VoteGuard::Kept);
             }
             Some(Verdict::Misses(gap)) => {
-                let why = gap.in_words();
+                let why = gap.describe();
                 tracing::error!(
                     why,
                     "the control journal is not what it was: no vote before the leader has caught it up"

@@ -14,7 +14,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::agree;
-use ringfort_observe::agree::{Judged, NodeClaim, Part, Verdict};
+use ringfort_observe::agree::{Comparison, NodeClaim, Part, Verdict};
 use ringfort_proto::cluster::exchange::heals::Backlog;
 use ringfort_proto::cluster::exchange::ledger::UNCOMPARED_AFTER_MS;
 use ringfort_proto::cluster::member::message::Digests;
@@ -193,7 +193,7 @@ impl Repair {
             .map(|(.., report)| claim_of(report.as_ref()))
             .collect();
 
-        let verdicts = agree::judge(&claims);
+        let verdicts = agree::classify(&claims);
         reports
             .iter()
             .zip(verdicts)
@@ -208,10 +208,10 @@ impl Repair {
         id: NodeId,
         name: &str,
         report: Option<&NodeReport>,
-        comparison: Judged,
+        comparison: Comparison,
     ) -> NodeConvergence {
         let digests = report.map(|report| report.digests);
-        let Judged {
+        let Comparison {
             verdict,
             differs_in,
             behind,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::restart::Restarts;
 use ringfort_base::{tick, time};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -109,7 +109,7 @@ impl Rebuilder {
     /// Requires that all peers have checked their disks since that time. A peer may have damage
     /// that its own scrub has not reached, and the refill reads all its data.
     async fn check_peers(&self, since: Instant) -> Result<(), String> {
-        let request = Question::TablesIntact {
+        let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),
         };
         let (are_intact, unanswered) = self.cluster.ask_all(request, TIMEOUT, async { true }).await;

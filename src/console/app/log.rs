@@ -11,7 +11,7 @@ use ringfort_apps::log::{Cursor, Line};
 use ringfort_base::search::Phrase;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 const ROWS_SHOWN_MAX: usize = 300;
 

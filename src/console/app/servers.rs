@@ -29,7 +29,7 @@ impl ServerForm {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
             if !form.has_path {
                 form.url = server.url;
-            } else if let Some(identity) = &node.control.state().birth {
+            } else if let Some(identity) = &node.control.state().cluster_identity {
                 let parts = [b"server form".as_slice(), server.url.as_bytes()];
                 form.url_digest = codec::hex(&identity.context_secret().reveal().mac_16(&parts));
             }

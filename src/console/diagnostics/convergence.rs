@@ -80,7 +80,7 @@ pub fn light(row: &NodeConvergence) -> Light {
 
 /// Returns the explanation that follows the label of [`light`].
 pub fn why(row: &NodeConvergence) -> String {
-    let in_words = |part: &Part| match part {
+    let describe = |part: &Part| match part {
         Part::Control => "the settings of the cluster",
         Part::Layout => "where data is",
         Part::Members => "which machines are up",
@@ -100,7 +100,7 @@ pub fn why(row: &NodeConvergence) -> String {
             "in {}",
             row.differs_in
                 .iter()
-                .map(in_words)
+                .map(describe)
                 .collect::<Vec<_>>()
                 .join("; ")
         ),

@@ -291,7 +291,7 @@ pub fn kind_label(entry: &EntryView) -> String {
 }
 
 /// Formats an entry's text as a sentence.
-pub fn says(text: &str) -> Prose {
+pub fn entry_prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 

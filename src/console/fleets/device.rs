@@ -25,7 +25,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 

@@ -16,7 +16,7 @@ use ringfort_diagnostics::bundle::BundleOptions;
 use ringfort_diagnostics::logs::merged::LogPage;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_diagnostics::rescue::examine::ExaminingView;
-use ringfort_diagnostics::rescue::look::Overview;
+use ringfort_diagnostics::rescue::summary::Overview;
 use ringfort_http::logs::read_by;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;

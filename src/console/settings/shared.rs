@@ -19,7 +19,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, VALUE_BYTES_MAX};
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::secrets;
 use ringfort_runtime::settings::shared::SettingView;

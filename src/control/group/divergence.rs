@@ -126,7 +126,7 @@ impl Inner {
         leader: &Lineage,
     ) -> Response {
         if self.is_outdated_ballot(ballot) {
-            return Response::Heard;
+            return Response::Ack;
         }
 
         // A later generation means that an operator has chosen the leader's history in a recovery.
@@ -139,7 +139,7 @@ impl Inner {
         if is_accepted {
             self.histories.lock().diverged.remove(&NodeId(ballot.node));
             self.reset_election_timer(ballot);
-            return Response::Heard;
+            return Response::Ack;
         }
 
         self.record_divergence(NodeId(ballot.node), &own, leader);

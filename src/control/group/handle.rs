@@ -163,7 +163,7 @@ impl Inner {
             }
             Request::StillLeads(ballot) if names_sender(ballot) => {
                 self.reset_election_timer(ballot);
-                Response::Heard
+                Response::Ack
             }
             Request::Append { .. }
             | Request::Piece { .. }
@@ -181,7 +181,7 @@ impl Inner {
 
             // Elections, proposals and reads require that both nodes have the same generation.
             Request::Vote { .. }
-            | Request::HearLeader { .. }
+            | Request::PreVoteCheck { .. }
             | Request::Propose(_)
             | Request::ReadIndex
             | Request::Contact
@@ -196,7 +196,7 @@ impl Inner {
                 self.handle_vote(ballot, last).await
             }
             Request::Vote { .. } => unable("nobody stands for somebody else"),
-            Request::HearLeader { last } => self.handle_pre_vote(last),
+            Request::PreVoteCheck { last } => self.handle_pre_vote(last),
             Request::Propose(command) => self.handle_proposal(from, &command.0).await,
             Request::ReadIndex => self.handle_read_index().await,
             Request::Contact => self.handle_contact(),
@@ -206,7 +206,7 @@ impl Inner {
     fn handle_fragment(&self, from: NodeId, transfer: u64, offset: u32, bytes: &[u8]) -> Response {
         let is_stored = self.transfers.lock().store(from, transfer, offset, bytes);
         if is_stored {
-            Response::Heard
+            Response::Ack
         } else {
             unable("this request is too large")
         }
@@ -216,7 +216,7 @@ impl Inner {
     /// and it has no live leader.
     fn handle_pre_vote(&self, last: Option<EntryId>) -> Response {
         let would_vote = self.vote_guard().may_vote() && last >= self.last();
-        Response::HearNone(would_vote && !self.has_live_leader())
+        Response::PreVoteGranted(would_vote && !self.has_live_leader())
     }
 
     async fn handle_proposal(

@@ -210,10 +210,10 @@ fn start_election(group: &Arc<Inner>) {
 
 /// Requests one voter's pre-vote, and starts the election if that completes a majority.
 async fn request_pre_vote(group: Arc<Inner>, to: u64, attempt: u64) {
-    let request = Request::HearLeader { last: group.last() };
+    let request = Request::PreVoteCheck { last: group.last() };
     let response = group.link.send(NodeId(to), request, CONTROL_LEASE).await;
 
-    if matches!(response, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
+    if matches!(response, Ok(Response::PreVoteGranted(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
         let step = group.election_timer().handle_pre_vote_grant(
             NodeId(to),

@@ -75,7 +75,7 @@ impl OutgoingTransfers {
 
         let acks = stream::iter(fragments).map(|fragment| async move {
             match exchange(lane, to, fragment, FRAGMENT_TIMEOUT).await {
-                Ok(response) if response.answer == Response::Heard => Ok(()),
+                Ok(response) if response.answer == Response::Ack => Ok(()),
                 // The peer cannot have acted on a part of the request.
                 Ok(_) | Err(_) => Err(LaneError::NotSent),
             }

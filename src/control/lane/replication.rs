@@ -119,7 +119,7 @@ impl Link {
             let timeout = self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN);
             match self.send(to, request, timeout).await? {
                 // An older release does not know the request, and has no history.
-                Response::Heard | Response::Unable(_) => *introduced = Some(ballot),
+                Response::Ack | Response::Unable(_) => *introduced = Some(ballot),
                 _ => return Err(LaneError::NotSent),
             }
             Ok(())

@@ -20,7 +20,7 @@ struct Stores;
 impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, Log, Machine), StorageError<u64>> {
         let dir = tempfile::tempdir().unwrap();
-        let birth = JournalIdentity {
+        let journal_identity = JournalIdentity {
             cluster: ClusterId(5),
             node: NodeId(1),
             generation: 0,
@@ -30,7 +30,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         let (log, _) = Log::open(
             dir.path(),
-            Some(birth),
+            Some(journal_identity),
             None,
             Arc::clone(&match_indexes),
             on_poison,

@@ -283,7 +283,7 @@ impl DamagedDirectory {
             let is_first = match &entry.content {
                 EntryContent::Command(command) => matches!(**command, Command::Begin(_)),
                 EntryContent::Blank | EntryContent::Members(_) => {
-                    repair.current.state.birth.is_none()
+                    repair.current.state.cluster_identity.is_none()
                 }
             };
             if !is_first {
@@ -294,7 +294,7 @@ impl DamagedDirectory {
 
         // Entries may also be missing at the end of the log.
         repair.skip_to(self.committed.map_or(0, |id| id.index + 1), self.identity)?;
-        if !self.has_intact_end || repair.current.state.birth.is_none() {
+        if !self.has_intact_end || repair.current.state.cluster_identity.is_none() {
             let since = repair.current.state.last_change();
             repair.lost.push(format!(
                 "any change of the control state after {since}, if there was one: {CONSEQUENCES}"
@@ -397,7 +397,7 @@ impl SingleNodeRepair {
             self.unknown_buckets = Some(first..state.next_bucket);
         }
 
-        if state.birth.is_some() {
+        if state.cluster_identity.is_some() {
             return Ok(());
         }
 
@@ -439,7 +439,7 @@ impl SingleNodeRepair {
             None => Ok(()),
         };
 
-        let change = format!("the change that {}", command.in_words_at(old));
+        let change = format!("the change that {}", command.describe_at(old));
         if let Err(refused) = raised.and_then(|()| new.apply(Command::clone(command))) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.

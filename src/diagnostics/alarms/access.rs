@@ -6,7 +6,7 @@ use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
-use ringfort_observe::alarm::judge::ManyRefused;
+use ringfort_observe::alarm::detect::ManyRefused;
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
@@ -101,7 +101,7 @@ fn describe(many: &ManyRefused) -> String {
 #[cfg(test)]
 mod tests {
     use super::describe;
-    use ringfort_observe::alarm::judge::ManyRefused;
+    use ringfort_observe::alarm::detect::ManyRefused;
 
     #[test]
     fn description_gives_count_reason_and_origin() {

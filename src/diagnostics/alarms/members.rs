@@ -2,7 +2,7 @@
 
 use crate::alarms::{gossiped, mib};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{HEARD_LATELY, UNHEARD_DOUBT};
+use ringfort_base::limits::{RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
 use ringfort_base::release;
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
@@ -76,7 +76,7 @@ pub(super) fn down_findings(
         // Delay the alarm: a machine that was just killed or frozen also has recent messages for a
         // moment.
         found.push(Finding {
-            doubt_ms: 2 * millis(HEARD_LATELY),
+            doubt_ms: 2 * millis(RECENT_CONTACT),
             ..Finding::new(Code::MemberDown, subject, cause, to_do)
         });
         return found;
@@ -103,7 +103,7 @@ pub(super) fn down_findings(
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
 
-    let why = exit_reason.unwrap_or_else(|| peer.reason.in_words().to_owned());
+    let why = exit_reason.unwrap_or_else(|| peer.reason.describe().to_owned());
     let cause = format!(
         "Machine `{name}` is down: it {why}.{}",
         stranger.as_ref().map(describe_trouble).unwrap_or_default()
@@ -118,10 +118,10 @@ pub(super) fn down_findings(
     };
 
     let down = Finding::new(Code::MemberDown, subject, cause, to_do);
-    let is_never_seen = peer.reason == Reason::NeverHeard;
+    let is_never_seen = peer.reason == Reason::NoContact;
     found.push(Finding {
         doubt_ms: if is_never_seen {
-            millis(UNHEARD_DOUBT)
+            millis(SILENCE_SUSPECT_AFTER)
         } else {
             0
         },

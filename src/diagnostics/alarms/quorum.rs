@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::UNHEARD_DOUBT;
+use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
 use ringfort_base::time::{SteadyTime, millis};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
@@ -35,7 +35,7 @@ impl Alarms {
             .any(|peer| peer.is_awaited(now_ms))
         {
             for finding in &mut found {
-                finding.doubt_ms = millis(UNHEARD_DOUBT);
+                finding.doubt_ms = millis(SILENCE_SUSPECT_AFTER);
             }
         }
 

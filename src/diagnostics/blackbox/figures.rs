@@ -14,7 +14,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
-use ringfort_observe::alarm::judge;
+use ringfort_observe::alarm::detect;
 use ringfort_observe::figures::{Figure, Look};
 use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
@@ -253,7 +253,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         .zip(&now.syncs)
         .map(|(before, now)| now.saturating_sub(*before))
         .collect();
-    figures.extend(judge::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
+    figures.extend(detect::sync_p99_ms(&syncs).map(|ms| (Figure::SyncP99, ms as f64)));
 
     if let (Some(before), Some(now)) = (before.disk_free, now.disk_free) {
         figures.extend([

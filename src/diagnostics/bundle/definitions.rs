@@ -28,7 +28,7 @@ pub fn of(state: &State) -> Value {
 
     let tokens = state.tokens.values().map(|token| {
         let only: Vec<String> = token.rights.only.iter().map(ToString::to_string).collect();
-        let scopes = scope::in_words(&token.rights.scopes);
+        let scopes = scope::describe(&token.rights.scopes);
         json!({ "token": token.name, "what": scopes, "patterns": only, "until": token.expires_ms.map(time::rfc3339) })
     });
     json!({ "buckets": buckets, "indexes": indexes, "tokens": Vec::from_iter(tokens) })

@@ -134,7 +134,7 @@ impl Names {
 
         let key = HmacKey::new(
             &state
-                .birth
+                .cluster_identity
                 .as_ref()
                 .map_or([0; 32], |identity| identity.context_secret),
         );

@@ -78,7 +78,7 @@ impl Secrets {
                 private_key_bytes(&fs::read(&path).ok()?)?,
             ))
         });
-        let cluster_secret = state.birth.as_ref().map(|identity| {
+        let cluster_secret = state.cluster_identity.as_ref().map(|identity| {
             (
                 "the secret of the cluster".to_owned(),
                 identity.context_secret.to_vec(),

@@ -121,7 +121,7 @@ impl ExitFindings<'_> {
                     "SIGKILL: a person or a program killed it from outside (`kill -9`); {NO_OOM_KILL}"
                 ),
             ),
-            (Some(signal), _) => (Kind::Signal, crash::signal_in_words(signal)),
+            (Some(signal), _) => (Kind::Signal, crash::describe_signal(signal)),
             (None, code) => (Kind::Exit, self.describe_exit(code)),
         }
     }
@@ -153,7 +153,7 @@ impl ExitFindings<'_> {
         self.crash_context
             .panic
             .as_ref()
-            .filter(|panic| panic.number > self.crash_context.told)
+            .filter(|panic| panic.number > self.crash_context.last_reported)
     }
 
     fn describe_exit(&self, code: Option<i32>) -> String {
@@ -408,11 +408,11 @@ mod tests {
         };
         let unreported = CrashContext {
             panic: Some(panic),
-            told: 1,
+            last_reported: 1,
             ..CrashContext::default()
         };
         let reported = CrashContext {
-            told: 2,
+            last_reported: 2,
             ..unreported.clone()
         };
         let limit = Some(Some(1 << 28));

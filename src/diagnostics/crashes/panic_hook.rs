@@ -38,7 +38,7 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     let record = PanicRecord {
         at_ms: WallTime::now().as_millis(),
         number: PANIC_COUNT.fetch_add(1, Ordering::Relaxed) + 1,
-        message: in_words(panic),
+        message: describe(panic),
         thread: thread.name().unwrap_or("?").to_owned(),
         task: worker::name().map(ToOwned::to_owned),
         backtrace: backtrace.to_string(),
@@ -68,7 +68,7 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
     }
 }
 
-fn in_words(panic: &PanicHookInfo<'_>) -> String {
+fn describe(panic: &PanicHookInfo<'_>) -> String {
     let payload = panic.payload();
     let text = payload.downcast_ref::<&str>().copied();
     let text = text

@@ -31,7 +31,7 @@ pub fn report(
         .collect();
 
     let (kind, status_text) = match status.signal() {
-        Some(signal) => (Kind::Signal, crash::signal_in_words(signal)),
+        Some(signal) => (Kind::Signal, crash::describe_signal(signal)),
         None => (Kind::Exit, status.to_string()),
     };
     let last_line = log

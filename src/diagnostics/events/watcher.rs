@@ -191,11 +191,11 @@ impl EventWatcher {
             let (status, reason) = match peer_status.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
                 Some(peer) => (peer.status, peer.reason),
-                None => (Status::Down, Reason::NeverHeard),
+                None => (Status::Down, Reason::NoContact),
             };
             let drained = drain_of(member).map(|drain| private(&drain.reason));
             let name = member.name.clone();
-            let reason = reason.in_words();
+            let reason = reason.describe();
             let addresses = member.addresses.clone();
             (
                 *node,

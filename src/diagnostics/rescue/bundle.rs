@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::Rescue;
-use super::look::Overview;
+use super::summary::Overview;
 use crate::bundle::{Bundle, BundleOptions, SUMMARY, pack_files};
 use crate::crashes::view::CrashQuery;
 use crate::logs::merged::LogQuery;

@@ -171,11 +171,11 @@ impl WatchedWorker {
     /// Passes the supervisor's log lines to the worker, once the worker keeps a log.
     pub(super) fn forward_logs(&mut self, logs: &Logs) {
         if let Some(crash_buffer) = &self.crash_buffer
-            && crash_buffer.is_heard()
+            && crash_buffer.has_reader()
         {
             for record in &logs.take_waiting() {
                 self.log_bytes_forwarded =
-                    crash_buffer.say(self.log_bytes_forwarded, &record.encode());
+                    crash_buffer.write(self.log_bytes_forwarded, &record.encode());
             }
         }
     }

@@ -459,7 +459,7 @@ impl SiteEvidence<'_> {
             } else {
                 " on average in the last minute"
             };
-            format!("{}: {}{period}", view.text, view.in_words(view.last_minute))
+            format!("{}: {}{period}", view.text, view.describe(view.last_minute))
         };
         others.iter().take(MEANWHILE_MAX).map(describe).collect()
     }

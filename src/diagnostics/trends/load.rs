@@ -10,12 +10,12 @@ use ringfort_base::checksum::HmacKey;
 use ringfort_base::{codec, sort};
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest};
 
-/// One machine's response to [`Question::Load`].
+/// One machine's response to [`DiagnosisQuery::Load`].
 #[derive(Serialize, Deserialize)]
 pub struct OwnLoad {
     slowest: Vec<SlowRequest>,
@@ -75,7 +75,7 @@ impl Trends {
     pub async fn load(&self, reader: &Caller) -> LoadView {
         let (machines, unanswered) = self
             .cluster
-            .ask_all(Question::Load, DIAGNOSIS_TIMEOUT, async { self.own_load() })
+            .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async { self.own_load() })
             .await;
 
         let mut view = LoadView {
@@ -108,7 +108,7 @@ impl Trends {
             &self
                 .control
                 .state()
-                .birth
+                .cluster_identity
                 .as_ref()
                 .map_or([0; 32], |origin| origin.context_secret),
         );

@@ -13,7 +13,7 @@ use ringfort_observe::outcomes::causes;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::history::{History, Merged, PARTS};
 use ringfort_observe::outcomes::traffic::Traffic;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -155,7 +155,7 @@ impl Trends {
         let local = async { self.local_dependencies() };
         Dependencies::merge(
             self.cluster
-                .ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, local)
+                .ask_all(DiagnosisQuery::Dependencies, HISTORY_REQUEST_TIMEOUT, local)
                 .await
                 .0,
         )

@@ -12,7 +12,7 @@ use ringfort_observe::outcomes::history::{Point, mean};
 use ringfort_observe::outcomes::traffic::Traffic;
 use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
-use ringfort_runtime::cluster::questions::Unanswered;
+use ringfort_runtime::cluster::queries::Unanswered;
 
 /// The period of [`SeriesView::mean_ms`].
 const MEAN_TIME_S: u64 = 300;
@@ -170,7 +170,7 @@ impl SeriesView {
     }
 
     /// Formats one of the series' means with its unit.
-    pub fn in_words(&self, mean: impl Borrow<f64>) -> String {
+    pub fn describe(&self, mean: impl Borrow<f64>) -> String {
         let mean: f64 = *mean.borrow();
         let unit = if self.series.measure == Measure::Count {
             "/min"
@@ -206,7 +206,7 @@ impl SeriesView {
             .map_or(0, |it| it.age_s);
         Self {
             series: series.clone(),
-            text: series.in_words(),
+            text: series.describe(),
             last_minute: mean_over(60),
             last_hour: mean_over(3600),
             last_day: mean_over(DAY_S),

@@ -25,10 +25,10 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{
-    DeviceSearch, DevicesRequest, DiagnosisResponse, Question,
+    DeviceSearch, DevicesRequest, DiagnosisResponse, DiagnosisQuery,
 };
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -135,7 +135,7 @@ impl LastSeen {
         search: &DeviceSearch,
     ) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
         let local_ids = self.find_locally(search.clone()).await?;
-        let request = Question::Devices(DevicesRequest::Find(search.clone()));
+        let request = DiagnosisQuery::Devices(DevicesRequest::Find(search.clone()));
         let (found, unanswered) = self
             .cluster
             .ask_all(request, SEARCH_TIMEOUT, async { local_ids })
@@ -151,7 +151,7 @@ impl LastSeen {
 
     /// Returns the latest contact that any node has of each id, and the nodes that did not respond.
     pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
-        let request = Question::Devices(DevicesRequest::Lookup(ids.to_vec()));
+        let request = DiagnosisQuery::Devices(DevicesRequest::Lookup(ids.to_vec()));
         let (found, unanswered) = self
             .cluster
             .ask_all(request, DIAGNOSIS_TIMEOUT, async {
@@ -183,7 +183,7 @@ impl LastSeen {
             };
         }
 
-        let request = Question::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
+        let request = DiagnosisQuery::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
         let (found, unanswered) = self
             .cluster
             .ask_all(request, timeout, async { self.sample_locally(fleet) })
@@ -210,7 +210,7 @@ impl LastSeen {
     ) -> Result<Vec<Unanswered>, NodeError> {
         self.forget_locally(fleet.to_owned(), id.to_owned()).await?;
 
-        let request = Question::Devices(DevicesRequest::Forget {
+        let request = DiagnosisQuery::Devices(DevicesRequest::Forget {
             fleet: fleet.to_owned(),
             id: id.to_owned(),
         });

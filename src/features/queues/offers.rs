@@ -22,7 +22,7 @@ use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::Head;
 use ringfort_proto::queue::window::{
-    LOOK_AHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window,
+    LOOKAHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window,
 };
 use ringfort_proto::queue::{READY_FIELD, is_ungrouped};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
@@ -330,7 +330,7 @@ impl Queues {
         now_ms: u64,
     ) -> Result<(Position, Vec<LocalRow>), NodeError> {
         self.keys.wait_for_whole_index()?;
-        let to_ms = now_ms + LOOK_AHEAD_MS;
+        let to_ms = now_ms + LOOKAHEAD_MS;
         let mut search = self
             .due
             .build_search(bucket, READY_FIELD, &(*from_ms..=to_ms))

@@ -83,7 +83,7 @@ impl ProgramList {
             .programs
             .iter()
             .filter(|(session, program, silent_ms)| {
-                Some(session.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
+                Some(session.as_str()) != holder && silent_ms + age_ms < program.life.timeout_ms
             });
 
         let (_, program, silent_ms) = running.max_by_key(|(session, program, _)| {
@@ -232,12 +232,12 @@ impl Programs {
             .await
             .find(holder)
             .map(|(_, silent_ms)| silent_ms);
-        if silent_ms.is_some_and(|silent_ms| silent_ms < session.patience_ms) {
+        if silent_ms.is_some_and(|silent_ms| silent_ms < session.timeout_ms) {
             return Ok(silent_ms);
         }
 
-        let heartbeat_timeout_ms = session.patience_ms;
-        if let TaskResponse::Heard { silent_ms } = self
+        let heartbeat_timeout_ms = session.timeout_ms;
+        if let TaskResponse::Alive { silent_ms } = self
             .tasks
             .request_shared_scheduler(TaskRequest::Challenge(session))
             .await?

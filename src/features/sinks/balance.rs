@@ -43,7 +43,7 @@ impl SinkService {
             let created_ms = self
                 .control
                 .state()
-                .birth
+                .cluster_identity
                 .as_ref()
                 .map_or(0, |creation| creation.at_ms);
             (first, last) = (

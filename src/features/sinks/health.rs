@@ -228,15 +228,15 @@ impl SinkService {
             paused: sink.paused,
             copying,
             waiting,
-            parked: parts().map(|it| it.parked).sum(),
-            oldest: parts()
+            parked: backlogs().map(|it| it.parked).sum(),
+            oldest: backlogs()
                 .filter_map(|it| it.oldest_ms)
                 .min()
                 .map(time::rfc3339),
             last_error,
             log_bytes: fullest.map_or(0, |status| status.bytes),
             log_bytes_max: fullest.map_or(0, |status| status.bytes_max),
-            hours_left: parts().filter_map(|it| it.hours_left).min(),
+            hours_left: backlogs().filter_map(|it| it.hours_left).min(),
             silent,
         }
     }

@@ -95,7 +95,7 @@ impl SinkService {
             let remaining = deadline.saturating_duration_since(time::mono());
             if batch.is_some() || remaining.is_zero() || self.cluster.sends_away() {
                 let events = changes.iter().map(|(id, bucket, change)| {
-                    event::render(self.cluster.who.cluster, *id, bucket, it)
+                    event::render(self.cluster.who.cluster, *id, bucket, change)
                 });
                 return Ok(BatchView {
                     batch,

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::view::Refusal;
 use super::{SinkService, event, feeds_of, verdict};
-use crate::app_jobs::{Job, JobError};
+use crate::app_jobs::{AppJob, JobError};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, compressed, release};
 use ringfort_net::call::{self, Endpoint};
@@ -462,7 +462,7 @@ impl Sender {
         export: &str,
         batch: &[RenderedEvent],
     ) -> Result<DeliveryResult, String> {
-        let job = Job {
+        let job = AppJob {
             name: &self.name,
             export,
             input: format!("[{}]", join_events(batch)),

@@ -164,7 +164,7 @@ impl SiteService {
                 Reply::Beat {
                     report: self.report(terms).await,
                     wall_ms: self.cluster.stamp_ms(),
-                    wish: self.pending_comparison(),
+                    comparison_request: self.pending_comparison(),
                 }
             }
             Call::Deliver(delivery) if direction.receives() => {

@@ -96,7 +96,7 @@ impl SiteService {
                 ));
             }
 
-            self.broadcast(News::Wish(request_id));
+            self.broadcast(News::CompareRequested(request_id));
             tokio::time::sleep(REPORT_INTERVAL / 4).await;
         }
     }

@@ -131,7 +131,7 @@ impl SiteService {
                 Ok(Reply::Beat {
                     report,
                     wall_ms,
-                    wish: request_id,
+                    comparison_request: request_id,
                 }) => {
                     let received_ms = self.cluster.stamp_ms();
                     skew_ms = exchange::skew_ms(sent_ms, received_ms, wall_ms);

@@ -169,7 +169,7 @@ impl SiteService {
         // The link's secret is derived, so that a retry is admitted after the first attempt has
         // used up the invite.
         let key = state
-            .birth
+            .cluster_identity
             .as_ref()
             .ok_or(NodeError::Unknown)?
             .context_secret();
@@ -276,7 +276,7 @@ impl SiteService {
             if let Some(obstacle) = first_link::obstacle(local, remote)
                 && (!merge || obstacle != Obstacle::ValuesOnBoth)
             {
-                return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
+                return Err(Reason::Conflict.because(obstacle.describe(name)).into());
             }
 
             if may_overwrite && remote.values {

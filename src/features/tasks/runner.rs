@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::app_jobs::{Job, JobError};
+use crate::app_jobs::{AppJob, JobError};
 use crate::tasks::TaskService;
 use ringfort_base::limits::{
     NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS,
@@ -234,7 +234,7 @@ impl TaskService {
             let run = json!({ "name": name, "tick": tick_text(lease.tick_ms), "fence": lease.fence, "try": lease.try_number, "key": key });
             timeout(
                 limit,
-                self.call_app(Job {
+                self.call_app(AppJob {
                     name,
                     export,
                     input: run.to_string(),
@@ -265,7 +265,7 @@ impl TaskService {
         }
     }
 
-    async fn call_app(&self, job: Job<'_>) -> (Outcome, String) {
+    async fn call_app(&self, job: AppJob<'_>) -> (Outcome, String) {
         match self.app.run_job(job).await {
             Ok(note) => (Outcome::Ok, note),
             Err(JobError::NotBegun(why)) => (

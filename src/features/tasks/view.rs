@@ -283,13 +283,13 @@ impl TaskService {
 
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
-            state: if silent_ms < life.patience_ms {
+            state: if silent_ms < life.timeout_ms {
                 "up"
             } else {
                 "silent"
             }
             .to_owned(),
-            patience: units::short_duration(life.patience_ms),
+            patience: units::short_duration(life.timeout_ms),
             name: life.name,
             node,
             url,

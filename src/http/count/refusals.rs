@@ -10,7 +10,7 @@ use crate::problem::{Problem, ProblemNote};
 use crate::route::is_for_devices;
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
-use ringfort_observe::alarm::judge::TokenRefusal;
+use ringfort_observe::alarm::detect::TokenRefusal;
 use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_observe::refusals::Last;
 use ringfort_runtime::caller::Caller;

@@ -56,7 +56,7 @@ pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Proble
         return Ok(caller);
     }
 
-    let (needed, granted) = (scope::one_of(needed), scope::in_words(&caller.scopes));
+    let (needed, granted) = (scope::one_of(needed), scope::describe(&caller.scopes));
     let detail =
         format!("this needs the scope {needed}; you have {granted}; an admin can change that");
     Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))

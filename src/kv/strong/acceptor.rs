@@ -7,7 +7,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::kv::strong::wire::{Answer, Question, Step};
+use ringfort_proto::kv::strong::wire::{Answer, StrongRequest, Step};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
@@ -63,7 +63,7 @@ impl Acceptor {
     }
 
     /// Votes on each request. Returns once every promise and acceptance is durable.
-    pub(super) async fn handle_requests(&self, requests: Vec<Question>) -> Vec<Answer> {
+    pub(super) async fn handle_requests(&self, requests: Vec<StrongRequest>) -> Vec<Answer> {
         let view = self.control.view();
         let is_serving = self.cluster.is_serving();
         let mut bytes = 0;
@@ -109,8 +109,8 @@ impl Acceptor {
         votes.into_iter().map(finish_vote).collect()
     }
 
-    fn vote(&self, view: &View, request: Question) -> Result<PendingVote, Answer> {
-        let Question {
+    fn vote(&self, view: &View, request: StrongRequest) -> Result<PendingVote, Answer> {
+        let StrongRequest {
             key,
             epoch,
             floor,
@@ -130,7 +130,7 @@ impl Acceptor {
         }
 
         let voted = match step {
-            Step::Look { known } => self.store.read(&key).map(|held| {
+            Step::Read { known } => self.store.read(&key).map(|held| {
                 let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
                 let answer = if is_known {
                     Answer::HoldsKnown

@@ -19,7 +19,7 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
-use ringfort_proto::kv::strong::wire::{Answer, Question, Step};
+use ringfort_proto::kv::strong::wire::{Answer, StrongRequest, Step};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
@@ -30,7 +30,7 @@ const MESSAGE_BYTES: usize = 128 * 1024;
 /// One request about a key, for several of its owners.
 pub(super) struct VoteRequest {
     pub(super) to: Owners,
-    pub(super) body: Question,
+    pub(super) body: StrongRequest,
     /// The ballot that each reply carries back.
     pub(super) ballot: Ballot,
     /// The cell that the sender already has. An owner that holds the same one need not send it.
@@ -90,7 +90,7 @@ impl VoteBatcher {
     /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`
     /// within [`ANSWER_BUDGET`].
     pub(super) fn send(&self, request: VoteRequest) {
-        let is_read = matches!(request.body.step, Step::Look { .. });
+        let is_read = matches!(request.body.step, Step::Read { .. });
         let batcher = if is_read { &self.reads } else { &self.votes };
         let Some(claim) = batcher.push(request) else {
             return;
@@ -201,7 +201,7 @@ fn send_message(
     acceptor: &Arc<Acceptor>,
     from: NodeId,
     positions: Vec<usize>,
-    bodies: Vec<Question>,
+    bodies: Vec<StrongRequest>,
 ) -> Waiting<OwnerResponse> {
     let cluster = &acceptor.cluster;
     let view = acceptor.control.view().index;

@@ -27,7 +27,7 @@ use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{OpRetention, ProposalContext, Request};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
+use ringfort_proto::kv::strong::wire::{Decided, StrongRequest, Step};
 use ringfort_proto::message::WireKey;
 use ringfort_proto::queue;
 use ringfort_runtime::worker;
@@ -500,7 +500,7 @@ impl KeyQueue {
         self.proposal.ballot = Some(ballot);
         let ProposalState { epoch, floor, .. } = self.proposal;
 
-        let body = Question {
+        let body = StrongRequest {
             key: WireKey::from(&self.key),
             epoch,
             floor,

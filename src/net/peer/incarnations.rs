@@ -67,7 +67,7 @@ mod tests {
     use crate::wire::hello::Incarnation;
 
     #[test]
-    fn the_later_life_counts_as_long_as_it_is_heard() {
+    fn the_later_incarnation_counts_as_long_as_it_sends() {
         let incarnations = Incarnations::default();
         let incarnation = |start, draw| Some(Incarnation { start, draw });
         assert!(

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_of_the_last_ones_is_told_and_a_single_slow_one_is_none() {
+    fn the_median_of_recent_round_trips_ignores_a_single_slow_one() {
         let mut trips = RoundTrips::default();
         let mut now = time::mono();
         trips.record_pong(now);

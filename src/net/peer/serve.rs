@@ -405,7 +405,7 @@ impl RunningRequest {
     }
 
     async fn run(mut self, from: NodeId, body: Vec<u8>) {
-        let response = self.shared.inbox.question(from, self.lane, body).await;
+        let response = self.shared.inbox.request(from, self.lane, body).await;
         self.has_responded =
             self.is_cut() || self.connection.send(Kind::Response, self.id, &response);
     }

@@ -101,7 +101,7 @@ impl Inbox for Tray {
         self.messages.lock().push((from, lane, body));
     }
 
-    fn question(&self, _from: NodeId, _lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn request(&self, _from: NodeId, _lane: Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async move {
             assert_ne!(body, b"panic");
             if body.starts_with(b"wait") {

@@ -111,7 +111,7 @@ mod tests {
     use ringfort_base::id::NodeId;
 
     #[test]
-    fn what_a_failed_try_says_of_the_machine_is_told_apart() {
+    fn failed_attempts_are_classified_by_their_cause() {
         let address = ([10, 0, 0, 3], 7400).into();
         let connect = |kind: io::ErrorKind| DialError::Connect {
             address,

@@ -39,9 +39,9 @@ fn read_by(mut decoder: Decoder, bytes: &[u8]) -> Result<Vec<Frame>, FrameError>
 fn frames_are_these_bytes() {
     let ping = encode(Kind::Ping, 0, b"").unwrap();
     assert_eq!(ping, [6, 0, 0, 0, 1, 7, 162, 23, 59, 249]);
-    let question = encode(Kind::Request, 0x0102, b"put").unwrap();
+    let request = encode(Kind::Request, 0x0102, b"put").unwrap();
     assert_eq!(
-        question,
+        request,
         [
             17, 0, 0, 0, 1, 4, 2, 1, 0, 0, 0, 0, 0, 0, 121, 117, 165, 126, b'p', b'u', b't'
         ]
@@ -198,7 +198,7 @@ fn what_is_longer_than_a_frame_comes_out_as_it_went_in() {
 }
 
 #[test]
-fn parts_are_judged_before_their_bytes_are_taken() {
+fn parts_are_validated_before_their_bytes_are_read() {
     let part = |len: usize| {
         EncodedFrame::new(Kind::Part, 0, &vec![7; len])
             .map(|piece| bytes_of(&piece))

@@ -70,7 +70,7 @@ impl Inbox for NodeInbox {
         }
     }
 
-    fn question(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn request(&self, from: NodeId, lane: wire::Lane, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match lane {
                 wire::Lane::Control => match self.group.get() {
@@ -204,7 +204,7 @@ mod tests {
 
         let response = NodeInbox::new()
             .0
-            .question(NodeId(2), wire::Lane::Requests, frame.encode())
+            .request(NodeId(2), wire::Lane::Requests, frame.encode())
             .now_or_never()
             .unwrap();
         assert_eq!(

@@ -27,7 +27,7 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn prepare(
     dir: &DataDir,
     identity: &Identity,
-    birth: JournalIdentity,
+    journal_identity: JournalIdentity,
 ) -> Result<(), NodeOpenError> {
     let control = dir.sub("control");
     if !identity.born {
@@ -39,7 +39,7 @@ pub(super) fn prepare(
     }
 
     if let Some((damage, kept_as)) =
-        salvage::heal_member(&control, birth).map_err(NodeOpenError::Control)?
+        salvage::heal_member(&control, journal_identity).map_err(NodeOpenError::Control)?
     {
         tracing::error!(
             %damage,

@@ -44,7 +44,7 @@ async fn cluster_identity(
     group: &Group,
     identity: &Identity,
 ) -> Result<control::ClusterIdentity, NodeOpenError> {
-    if let Some(cluster) = group.state().birth.clone() {
+    if let Some(cluster) = group.state().cluster_identity.clone() {
         return Ok(cluster);
     }
     if identity.joined {
@@ -74,10 +74,10 @@ async fn cluster_identity(
 async fn wait_for_first_state(group: &Group) -> control::ClusterIdentity {
     let mut views = group.watch();
     loop {
-        let arrival = views.wait_for(|view| view.state.birth.is_some());
+        let arrival = views.wait_for(|view| view.state.cluster_identity.is_some());
         match tokio::time::timeout(JOIN_WARNING_INTERVAL, arrival).await {
             Ok(Ok(view)) => {
-                if let Some(cluster) = view.state.birth.clone() {
+                if let Some(cluster) = view.state.cluster_identity.clone() {
                     return cluster;
                 }
             }

@@ -31,7 +31,7 @@ async fn stopped_node(data: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_examination_that_is_ended_early_says_so_and_one_that_is_not_names_every_part() {
+async fn an_aborted_examination_reports_that_and_a_complete_one_names_every_part() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     stopped_node(&data).await;

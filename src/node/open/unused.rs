@@ -139,7 +139,7 @@ fn reason_to_stay(dir: &DataDir, current: &Identity) -> Option<&'static str> {
 
     let control = dir.sub("control");
     match recover::examine(&control) {
-        Ok((state, _)) if !current.born || state.birth.is_some() => evidence_of_use(&state),
+        Ok((state, _)) if !current.born || state.cluster_identity.is_some() => evidence_of_use(&state),
         // The node's first start ended before it created a journal.
         Err(_missing) if !current.born && !control.join(superblock::NAME).exists() => None,
         Ok(_) | Err(_) => Some("what it holds cannot be read"),
@@ -214,7 +214,7 @@ fn io_error(source: io::Error) -> NodeOpenError {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_token_is_looked_for_where_an_installation_leaves_it() {
+    fn the_token_is_found_where_an_installation_leaves_it() {
         assert_eq!(super::JOIN_FILE, ringfort_config::JOIN_FILE);
     }
 }

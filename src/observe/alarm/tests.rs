@@ -1,6 +1,6 @@
 //! When something becomes an alarm, when it is none any more, and what it follows from.
 
-use super::judge::{
+use super::detect::{
     CpuThrottling, Lateness, ManyRefused, PageFaults, RefusedThreads, RefusedTokens, SYNC_BUCKETS,
     Stall, Syncs, TokenRefusal, skewed, sync_bucket,
 };

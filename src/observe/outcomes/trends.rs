@@ -287,7 +287,7 @@ impl Trend {
         let (before, unit) = in_unit(series.measure, shift.before, larger);
         let (now, _) = in_unit(series.measure, shift.now, larger);
         let is_count = series.measure == Measure::Count;
-        let description = series.in_words();
+        let description = series.describe();
 
         let (change, text) = match shift.direction {
             Direction::Down if shift.now == 0.0 && is_count => (

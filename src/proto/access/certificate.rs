@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_for_whom_by_whom_and_how_long() {
+    fn a_certificate_has_a_subject_an_issuer_and_a_validity() {
         let facts = read(&made(&["a.example", "10.0.0.5", "fd00::1"])).unwrap();
         assert_eq!(facts.issuer, "Some\u{fffd}[1mbody");
         assert_eq!(facts.names, ["a.example", "10.0.0.5", "fd00::1"]);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_cut_anywhere_is_none_or_says_less() {
+    fn a_truncated_certificate_parses_to_nothing_or_to_fewer_fields() {
         let whole = made(&["a.example"]);
         for len in 0..whole.len() {
             assert_eq!(read(&whole[..len]), None, "{len}");

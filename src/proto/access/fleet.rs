@@ -293,7 +293,7 @@ impl Device {
     }
 
     /// Describes what the device may read and write, for the message of a refusal.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         let list = |patterns: &[Pattern]| match patterns {
             [] => "nothing".to_owned(),
             all => all

@@ -66,7 +66,7 @@ fn is_common(plain: &str) -> bool {
         return true;
     }
 
-    let readings = [strip_affixes(plain), decode_look_alikes(plain)];
+    let readings = [strip_affixes(plain), decode_lookalikes(plain)];
     readings.iter().any(|word| {
         let affix_chars = plain.chars().count().saturating_sub(word.chars().count());
         affix_chars <= AFFIX_CHARS_MAX && !word.is_empty() && is_listed(word)
@@ -79,7 +79,7 @@ fn strip_affixes(plain: &str) -> String {
 }
 
 /// Strips digits and marks from the end, and reads look-alikes as letters.
-fn decode_look_alikes(plain: &str) -> String {
+fn decode_lookalikes(plain: &str) -> String {
     let end = plain.trim_end_matches(|c: char| !c.is_alphabetic());
     let letter = |c: char| match c {
         '0' => 'o',

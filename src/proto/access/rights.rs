@@ -147,14 +147,14 @@ impl Rights {
             Some(scope) if !self.only.is_empty() => Err(format!(
                 "the scope {} opens more than data, so it cannot be limited to {}; leave out one of them",
                 scope.name(),
-                in_words(&self.only),
+                describe(&self.only),
             )),
             Some(_) | None => Ok(()),
         }
     }
 }
 
-pub fn in_words(areas: &[Area]) -> String {
+pub fn describe(areas: &[Area]) -> String {
     areas
         .iter()
         .map(|area| format!("`{area}`"))

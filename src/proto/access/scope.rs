@@ -161,7 +161,7 @@ pub fn for_pages(is_read: bool) -> &'static [Scope] {
     }
 }
 
-pub fn in_words(scopes: &[Scope]) -> String {
+pub fn describe(scopes: &[Scope]) -> String {
     scopes
         .iter()
         .map(|scope| scope.name())
@@ -173,7 +173,7 @@ pub fn in_words(scopes: &[Scope]) -> String {
 pub fn one_of(scopes: &[Scope]) -> String {
     match scopes.split_last() {
         Some((last, [])) => last.name().to_owned(),
-        Some((last, others)) => format!("{} or {}", in_words(others), last.name()),
+        Some((last, others)) => format!("{} or {}", describe(others), last.name()),
         None => String::new(),
     }
 }

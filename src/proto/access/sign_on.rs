@@ -39,7 +39,7 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
     let invalid = |item| {
         format!(
             "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
-            scope::in_words(&Scope::ALL)
+            scope::describe(&Scope::ALL)
         )
     };
     text.split(',')
@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_tells_an_unverified_address_and_too_many_groups_from_none() {
+    fn a_refusal_distinguishes_an_unverified_address_and_too_many_groups_from_none() {
         for (claims, claim, why) in [
             (
                 json!({ "email": "a", "email_verified": "true" }),

@@ -80,7 +80,7 @@ pub struct Clock {
     /// The sum of the jumps that were not undone. Negative is backwards.
     jumped_ms: i64,
     /// How much longer these jumps are reported.
-    told_ms: u64,
+    report_left_ms: u64,
 }
 
 impl Clock {
@@ -94,7 +94,7 @@ impl Clock {
             ahead_ms: [0; 2],
             jumped_at_ms: now.wall_ms,
             jumped_ms: 0,
-            told_ms: 0,
+            report_left_ms: 0,
         }
     }
 
@@ -151,8 +151,8 @@ impl Clock {
             (self.watched_ms, self.ahead_ms) = (0, [self.ahead_ms[1], 0]);
         }
 
-        self.told_ms = self.told_ms.saturating_sub(ms);
-        if self.told_ms == 0 {
+        self.report_left_ms = self.report_left_ms.saturating_sub(ms);
+        if self.report_left_ms == 0 {
             self.jumped_ms = 0;
         }
     }
@@ -176,7 +176,7 @@ impl Clock {
         let jumped_ms = self.jumped_ms.unsigned_abs();
         // A jump stops mattering once as much time has passed as it skipped or repeated.
         let report_ms = jumped_ms.min(2 * millis(CLOCK_BELIEVED_AFTER));
-        self.told_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) {
+        self.report_left_ms = if jumped_ms < millis(CLOCK_SKEW_MAX) {
             0
         } else {
             report_ms
@@ -215,7 +215,7 @@ impl Clock {
 
     /// The net recent jump, negative if backwards. `None` if the clock was corrected.
     pub fn jumped_ms(&self) -> Option<i64> {
-        (self.told_ms > 0).then_some(self.jumped_ms)
+        (self.report_left_ms > 0).then_some(self.jumped_ms)
     }
 }
 
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_is_told_until_it_is_undone_or_as_much_time_has_passed() {
+    fn a_jump_is_reported_until_it_is_undone_or_as_much_time_has_passed() {
         for jump in [9 * HOUR.cast_signed(), -9 * HOUR.cast_signed()] {
             let mut machine = Machine::new();
             machine.wrong_ms = jump;
@@ -445,13 +445,13 @@ mod tests {
                 "a restart changes nothing"
             );
             machine.run(HOUR);
-            let mut mended = machine.clock;
+            let mut repaired = machine.clock;
             let right = Reading {
                 wall_ms: machine.true_ms,
                 ..machine.read()
             };
             assert_eq!(
-                (mended.record_reading(right), mended.jumped_ms()),
+                (repaired.record_reading(right), repaired.jumped_ms()),
                 (Some(-jump), None)
             );
             machine.run(8 * HOUR);

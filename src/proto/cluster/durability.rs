@@ -70,7 +70,7 @@ pub enum Gap {
 }
 
 impl Gap {
-    pub fn in_words(self) -> String {
+    pub fn describe(self) -> String {
         match self {
             Self::WentBack { from, to } => format!("went back from group {from} to {to}"),
             Self::Another { from } => {
@@ -482,7 +482,7 @@ mod tests {
         doubt.record_report(C, Some(&reach(1, 0, 641)));
         let gap = Gap::WentBack { from: 641, to: 640 };
         assert_eq!(doubt.verdict(&others, 0), Verdict::Misses(gap));
-        assert_eq!(gap.in_words(), "went back from group 641 to 640");
+        assert_eq!(gap.describe(), "went back from group 641 to 640");
         let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
         doubt.record_report(B, None);
         doubt.record_report(C, None);

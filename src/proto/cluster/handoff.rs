@@ -97,7 +97,7 @@ pub struct Pull<P> {
     copying: Option<Copying<P>>,
     rest_until_ms: u64,
     /// The number of the last request. Only its response counts.
-    question: u64,
+    current_request_id: u64,
     #[serde(skip)]
     todo: Option<Effect<P>>,
 }
@@ -121,7 +121,7 @@ impl<P: Clone> Pull<P> {
             turn: 0,
             copying: None,
             rest_until_ms: 0,
-            question: 0,
+            current_request_id: 0,
             todo: None,
         }
     }
@@ -179,10 +179,10 @@ impl<P: Clone> Pull<P> {
             return;
         };
 
-        self.question += 1;
+        self.current_request_id += 1;
         let from = copying.from;
         let after = copying.after.clone();
-        let request_id = self.question;
+        let request_id = self.current_request_id;
         copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
 
         self.todo = Some(match copying.step {
@@ -213,7 +213,7 @@ impl<P: Clone> Pull<P> {
         more: bool,
         now_ms: u64,
     ) {
-        if request_id != self.question {
+        if request_id != self.current_request_id {
             return;
         }
         let Some(copying) = &mut self.copying else {
@@ -247,7 +247,7 @@ impl<P: Clone> Pull<P> {
         more: bool,
         now_ms: u64,
     ) {
-        if request_id != self.question {
+        if request_id != self.current_request_id {
             return;
         }
         let Some(copying) = &mut self.copying else {
@@ -265,9 +265,9 @@ impl<P: Clone> Pull<P> {
         } else {
             copying.step = CopyPhase::These;
             copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
-            self.question += 1;
+            self.current_request_id += 1;
             let from = copying.from;
-            let request_id = self.question;
+            let request_id = self.current_request_id;
             self.todo = Some(Effect::RequestDiffering {
                 from,
                 request_id,
@@ -278,7 +278,7 @@ impl<P: Clone> Pull<P> {
 
     /// Records that one received object has become durable.
     pub fn stored(&mut self, request_id: u64, now_ms: u64) {
-        if request_id != self.question {
+        if request_id != self.current_request_id {
             return;
         }
         if let Some(copying) = &mut self.copying {
@@ -313,14 +313,14 @@ impl<P: Clone> Pull<P> {
     /// Moves on to the next source, because this one has not adopted the epoch, is not synced or is
     /// unreachable.
     pub fn refused(&mut self, request_id: u64, now_ms: u64) {
-        if self.copying.is_some() && request_id == self.question {
+        if self.copying.is_some() && request_id == self.current_request_id {
             self.abandon_source(now_ms);
         }
     }
 
     fn abandon_source(&mut self, now_ms: u64) {
         // Objects of this source that are still being stored must not count for the next one.
-        self.question += 1;
+        self.current_request_id += 1;
         self.copying = None;
 
         // Pause after a full round: the sources may need time to adopt the epoch, or may be down.

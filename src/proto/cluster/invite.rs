@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_changed_letter_is_told() {
+    fn every_truncation_and_every_changed_letter_is_detected() {
         let text = token().reveal();
         for len in 0..text.len() {
             let bad = JoinToken::parse(&text[..len]).unwrap_err();

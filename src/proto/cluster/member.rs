@@ -202,7 +202,7 @@ impl Membership {
         // The first announcement comes soon, with jitter.
         let next_announce_ms =
             now_ms.saturating_add(jitter(&mut self.rng, announce_backoff_ms / 2));
-        let seen = PeerState::unheard(now_ms);
+        let seen = PeerState::without_contact(now_ms);
         let link = Link::Unknown;
 
         self.peers.insert(

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_does_not_hear_it_is_told_a_few_times_and_a_lone_node_is_done_at_once() {
+    fn an_unresponsive_node_gets_a_few_retries_and_a_lone_node_is_done_at_once() {
         let mut purge = begin();
         purge.agreed(B, &[true, true], 0);
         purge.agreed(C, &[true, true], 0);

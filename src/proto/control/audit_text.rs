@@ -13,7 +13,7 @@ use ringfort_base::units::short_duration;
 
 impl Command {
     /// The audit text: the rest of a sentence that begins with the author.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Begin(identity) => format!("begins cluster {}", identity.cluster),
             Self::PutBucket { name, definition } => describe_bucket(name, definition),
@@ -30,20 +30,20 @@ impl Command {
                 let method = sign_in_method(user);
                 format!(
                     "sets user `{name}` {method} for {}",
-                    scope::in_words(&user.scopes)
+                    scope::describe(&user.scopes)
                 )
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),
             Self::AddFirstUser { name, user } => {
                 format!(
                     "creates the first user `{name}`, with the rights {}",
-                    scope::in_words(&user.scopes)
+                    scope::describe(&user.scopes)
                 )
             }
             Self::SetScopes { name, scopes } => {
                 format!(
                     "sets what user `{name}` may do to {}",
-                    scope::in_words(scopes)
+                    scope::describe(scopes)
                 )
             }
             Self::RestoreUserId { name, .. } => format!("gives user `{name}` its id from a backup"),
@@ -72,10 +72,10 @@ impl Command {
                 )
             }
             Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
-            Self::IfUnchanged { command, .. } => command.in_words(),
-            Self::Cluster(change) => change.in_words(|node| machine_label(node, None)),
-            Self::Update(command) => command.in_words(),
-            Self::Task(command) => command.in_words(),
+            Self::IfUnchanged { command, .. } => command.describe(),
+            Self::Cluster(change) => change.describe(|node| machine_label(node, None)),
+            Self::Update(command) => command.describe(),
+            Self::Task(command) => command.describe(),
             Self::RaiseFences { register, .. } => {
                 format!("ends all fences of register `{register}`")
             }
@@ -86,25 +86,25 @@ impl Command {
                 format!("raises new versions in `{bucket}` above the saved ones")
             }
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
-            Self::Restore(command) => command.in_words(),
+            Self::Restore(command) => command.describe(),
             Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => {
                 format!("stops presence in bucket `{bucket}`, where nobody is present")
             }
-            Self::App(command) => command.in_words(),
-            Self::Trust(command) => command.in_words(),
+            Self::App(command) => command.describe(),
+            Self::Trust(command) => command.describe(),
             Self::StartPresence { bucket } => format!("starts presence in bucket `{bucket}`"),
-            Self::Document(command) => command.in_words(),
-            Self::Site(command) => command.in_words(),
-            Self::Source(command) => command.in_words(),
-            Self::Schema(command) => command.in_words(),
+            Self::Document(command) => command.describe(),
+            Self::Site(command) => command.describe(),
+            Self::Source(command) => command.describe(),
+            Self::Schema(command) => command.describe(),
             Self::Set(changes) => format!(
                 "changes the settings {}",
                 super::restore::quoted(changes.keys())
             ),
-            Self::Fleet(command) => command.in_words(),
-            Self::Sink(command) => command.in_words(),
+            Self::Fleet(command) => command.describe(),
+            Self::Sink(command) => command.describe(),
             Self::RaiseLevel(format) => {
                 format!(
                     "raises the format level to {}, which needs release {}",
@@ -175,7 +175,7 @@ impl Command {
 
 impl Change {
     #[expect(clippy::too_many_lines, reason = "a table")]
-    pub(super) fn in_words(&self, machine: impl Fn(NodeId) -> String) -> String {
+    pub(super) fn describe(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {
             Self::Invite {
                 expires_ms,
@@ -373,7 +373,7 @@ fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
     };
     format!(
         "makes token `{name}` for {}{only}",
-        scope::in_words(&rights.scopes)
+        scope::describe(&rights.scopes)
     )
 }
 

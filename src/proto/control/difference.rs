@@ -23,14 +23,14 @@ pub fn private(text: &str) -> String {
 }
 
 impl Command {
-    /// Like [`Self::in_words`], but with the old values if the command changes something in
+    /// Like [`Self::describe`], but with the old values if the command changes something in
     /// `state`.
-    pub fn in_words_at(&self, state: &State) -> String {
+    pub fn describe_at(&self, state: &State) -> String {
         let plain = || {
             let Self::Cluster(change) = self else {
-                return self.in_words();
+                return self.describe();
             };
-            change.in_words(|node| state.machine_label(node))
+            change.describe(|node| state.machine_label(node))
         };
 
         let Some((subject, old, new)) = self.compare(state) else {
@@ -75,7 +75,7 @@ impl Command {
                 fleets::fields(definition),
             ),
             Self::SetScopes { name, scopes } => {
-                let fields = |scopes| vec![("rights", scope::in_words(scopes))];
+                let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
                     format!("user `{name}`"),
                     fields(&state.users.get(name)?.scopes),
@@ -92,7 +92,7 @@ impl Command {
                 } else {
                     " and replaces their password"
                 };
-                let fields = |scopes| vec![("rights", scope::in_words(scopes))];
+                let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
                     format!("user `{name}`{password}"),
                     fields(&old.scopes),

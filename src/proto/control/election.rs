@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stands_only_where_a_majority_hears_no_leader() {
+    fn a_node_campaigns_only_if_a_majority_has_no_leader() {
         let mut timer = of(1);
         let Some(ElectionAction::SendPreVote { attempt }) = timer.tick(LEASE, &three(), 0) else {
             panic!()
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_is_heard_meanwhile_ends_the_attempt() {
+    fn a_message_from_a_leader_ends_the_attempt() {
         let mut timer = of(1);
         assert_eq!(
             timer.tick(LEASE, &three(), 0),
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_counts_as_a_leader_heard_and_a_vote_given_as_time_to_lead() {
+    fn a_start_counts_as_a_heartbeat_and_a_granted_vote_as_time_to_lead() {
         let mut timer = of(1);
         assert!(timer.has_recent_leader(LEASE - 1));
         timer.voted(LEASE - 1, 0);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn two_of_three_that_stand_at_the_same_time_are_told_apart_by_their_draws() {
+    fn random_draws_break_the_tie_of_two_simultaneous_candidates() {
         let mut draws = 1_u64;
         let mut random = || {
             draws = draws

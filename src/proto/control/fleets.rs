@@ -68,7 +68,7 @@ pub enum Lapse {
 }
 
 impl FleetCommand {
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let devices = |ids: &[String]| match ids {
             [one] => format!("device {}", private(one)),
             several => format!("{} devices", several.len()),
@@ -90,7 +90,7 @@ impl FleetCommand {
             } => {
                 format!(
                     "sets the volume of fleet `{name}`: {}",
-                    size::limit_in_words(*bytes_per_hour)
+                    size::describe_limit(*bytes_per_hour)
                 )
             }
         }

@@ -36,7 +36,7 @@ pub struct Staged {
 impl State {
     /// Applies a change of nodes or layout and what follows from it.
     pub(super) fn change(&mut self, change: Change) -> Result<Applied, Refused> {
-        if self.birth.is_none() {
+        if self.cluster_identity.is_none() {
             return Err(Refused::NotBegun);
         }
 

@@ -57,7 +57,7 @@ pub enum RestoreCommand {
 
 impl RestoreCommand {
     /// The audit text.
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::MarkCopy(copy) => format!(
                 "makes this cluster a copy of cluster {}",

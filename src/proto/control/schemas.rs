@@ -57,7 +57,7 @@ pub enum SchemaCommand {
 }
 
 impl SchemaCommand {
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::PutMap {
                 name,
@@ -68,7 +68,7 @@ impl SchemaCommand {
                     name: name.clone(),
                     definition: definition.clone(),
                 };
-                format!("{}, strong fields {}", bucket.in_words(), listed(strong))
+                format!("{}, strong fields {}", bucket.describe(), listed(strong))
             }
             Self::PutByPrefix {
                 name,
@@ -84,7 +84,7 @@ impl SchemaCommand {
                 } else {
                     format!(", strong fields {}", listed(strong))
                 };
-                format!("{}{strong}, partitioned by prefix", bucket.in_words())
+                format!("{}{strong}, partitioned by prefix", bucket.describe())
             }
             Self::PutIndex {
                 bucket,

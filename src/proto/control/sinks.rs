@@ -359,7 +359,7 @@ fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {
 
 impl SinkCommand {
     /// The audit text. It names only a URL's server, because the rest may hold a secret.
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::Put {
                 name,
@@ -409,7 +409,7 @@ mod tests {
 
     fn state() -> State {
         let mut state = State::default();
-        let birth = ClusterIdentity {
+        let cluster_identity = ClusterIdentity {
             cluster: ClusterId(1),
             node: NodeId(1),
             at_ms: 0,
@@ -419,7 +419,7 @@ mod tests {
             name: "b".to_owned(),
             definition: bucket::Definition::default(),
         };
-        for command in [Command::Begin(birth), bucket] {
+        for command in [Command::Begin(cluster_identity), bucket] {
             state.apply(command).unwrap();
         }
         state.sections.format = Level::OLDEST.format();
@@ -522,13 +522,13 @@ mod tests {
         };
         let mut state = state();
         assert_eq!(
-            put_to("http://a/one").in_words_at(&state),
+            put_to("http://a/one").describe_at(&state),
             "defines sink `x` for bucket `b`, to http://a/…"
         );
 
         state.apply(put_to("http://a/one")).unwrap();
         assert_eq!(
-            put_to("http://a/two").in_words_at(&state),
+            put_to("http://a/two").describe_at(&state),
             "changes sink `x`: receiver from “http://a/…” to “http://a/…” (the path changes)"
         );
     }

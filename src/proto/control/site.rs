@@ -80,9 +80,9 @@ impl State {
     /// Fails if `other` is this cluster, or this cluster is linked to a third.
     pub fn check_other_site(&self, other: ClusterId) -> Result<(), Refused> {
         if self
-            .birth
+            .cluster_identity
             .as_ref()
-            .is_some_and(|birth| birth.cluster == other)
+            .is_some_and(|cluster_identity| cluster_identity.cluster == other)
         {
             return Err(Reason::Invalid
                 .because("this cluster made the invite; run the line on the other cluster"));

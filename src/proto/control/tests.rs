@@ -10,17 +10,17 @@ use ringfort_base::id::{BucketId, ClusterId, NodeId};
 
 fn begun() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity {
+    let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [3; 32],
     };
     assert_eq!(
-        state.apply(Command::Begin(birth.clone())),
+        state.apply(Command::Begin(cluster_identity.clone())),
         Ok(Applied::Made)
     );
-    assert_eq!(state.apply(Command::Begin(birth)), Err(Refused::Begun));
+    assert_eq!(state.apply(Command::Begin(cluster_identity)), Err(Refused::Begun));
     state
 }
 
@@ -154,7 +154,7 @@ fn ordered(via: Via, command: Command) -> Command {
     };
     Command::Ordered {
         by,
-        what: command.in_words(),
+        what: command.describe(),
         command: Box::new(command),
     }
 }
@@ -566,7 +566,7 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
     assert_eq!(
         kept,
         (1..)
-            .zip(given.iter().map(Command::in_words))
+            .zip(given.iter().map(Command::describe))
             .collect::<Vec<_>>()
     );
     assert_eq!(state.audit_chain(Chain::Access), access);

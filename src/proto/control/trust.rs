@@ -98,7 +98,7 @@ impl Step {
 }
 
 impl TrustCommand {
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::Pin { node, .. } => format!("pins the key of machine {node}"),
             Self::Done { node, step, .. } => {

@@ -507,7 +507,7 @@ impl State {
 
 impl UpdateCommand {
     /// The audit text: the rest of a sentence that begins with the author.
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::Offer {
                 release,

@@ -69,12 +69,12 @@ pub enum DiagnosisRequest {
         release: String,
         offset: u64,
     },
-    Ask(Question),
+    Ask(DiagnosisQuery),
 }
 
 /// A request whose response is [`DiagnosisResponse::Json`]. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum DiagnosisQuery {
     Refusals,
     Availability,
     Backups,

@@ -48,7 +48,7 @@ impl Stamp {
 
     /// Advances to a received stamp, unless it is so far ahead that its clock must be wrong.
     #[must_use]
-    pub fn hear(self, received: Self, wall_ms: u64) -> Self {
+    pub fn receive(self, received: Self, wall_ms: u64) -> Self {
         if received.ms() > wall_ms.saturating_add(LOG_AHEAD_MS_MAX) {
             self
         } else {

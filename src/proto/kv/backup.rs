@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_tells_the_time_and_nothing_else_is_a_backup() {
+    fn only_a_name_with_a_time_is_a_backup() {
         assert_eq!(time_of(&name_of("a-b.c", 17)), Some(17));
         assert!(
             [

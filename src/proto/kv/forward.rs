@@ -179,7 +179,7 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     #[test]
-    fn an_owner_that_says_nothing_is_given_up_and_may_have_done_it() {
+    fn a_silent_owner_times_out_with_an_unknown_result() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
         forward.handle_timeout(RECEIVED_MS - 1);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_done_where_every_owner_says_so() {
+    fn nothing_is_done_if_every_owner_reports_that() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::NotDone, 1);
         forward.handle(B, Input::NotDone, 2);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_nothing_of_an_owner_that_was_silent_before() {
+    fn a_refusal_proves_nothing_about_an_owner_that_was_silent_before() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Silent, 1);
         forward.handle(B, Input::Failed, 2);

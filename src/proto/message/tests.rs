@@ -6,7 +6,7 @@ use crate::kv::object::{Object, Stamp};
 use ringfort_base::id::BucketId;
 
 #[test]
-fn a_word_is_read_as_it_was_said_and_no_other_is() {
+fn only_known_names_decode_and_each_as_it_was_encoded() {
     let key = IndexKey::new(BucketId(7), &Key::new(b"k".to_vec()).unwrap());
     let object = Object::default();
     let request = Request::Merge {
@@ -14,7 +14,7 @@ fn a_word_is_read_as_it_was_said_and_no_other_is() {
         object: Sealed::of(&key, &object),
         round: 3,
     };
-    let question = RequestFrame {
+    let frame = RequestFrame {
         epoch: 1,
         view: 2,
         steady_ms: 3,
@@ -23,14 +23,14 @@ fn a_word_is_read_as_it_was_said_and_no_other_is() {
         stamp: 6,
         request,
     };
-    let bytes = question.encode();
-    assert_eq!(RequestFrame::decode(&bytes), Ok(question.clone()));
-    assert_eq!(question.partition(), Some(key.partition()));
+    let bytes = frame.encode();
+    assert_eq!(RequestFrame::decode(&bytes), Ok(frame.clone()));
+    assert_eq!(frame.partition(), Some(key.partition()));
     assert!(
         ResponseFrame::decode(&bytes).is_err(),
         "a question is no answer"
     );
-    let Request::Merge { object: sealed, .. } = &question.request else {
+    let Request::Merge { object: sealed, .. } = &frame.request else {
         unreachable!()
     };
     assert_eq!(sealed.open(&key), Ok(object));
@@ -50,11 +50,11 @@ fn a_word_is_read_as_it_was_said_and_no_other_is() {
         request: Request::Where {
             key: WireKey::from(&key),
         },
-        ..question
+        ..frame
     };
     assert_eq!(asked.partition(), Some(key.partition()));
     assert_eq!(RequestFrame::decode(&asked.encode()), Ok(asked));
-    let told = Response::Where(Holding::Object {
+    let reported = Response::Where(Holding::Object {
         digest: 1,
         size: 2,
         values: 3,
@@ -66,7 +66,7 @@ fn a_word_is_read_as_it_was_said_and_no_other_is() {
         floor: 3,
         purged: Some(Stamp(4)),
         stamp: 5,
-        response: told,
+        response: reported,
     };
     assert_eq!(ResponseFrame::decode(&answer.encode()), Ok(answer));
     for cut in 0..bytes.len() {

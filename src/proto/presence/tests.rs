@@ -80,8 +80,8 @@ fn written(old: &Object, write: Option<Write>) -> Object {
     object
 }
 
-fn after(old: &Object, wish: Intent) -> Object {
-    written(old, plan(old, &wish, all_up))
+fn after(old: &Object, comparison_request: Intent) -> Object {
+    written(old, plan(old, &comparison_request, all_up))
 }
 
 fn holders(object: &Object) -> Vec<u64> {

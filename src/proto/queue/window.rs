@@ -15,7 +15,7 @@ const ROWS_MAX: usize = 4096;
 /// The most rows that one index search adds.
 pub const REFILL_ROWS_MAX: u32 = 1024;
 /// How far a search looks ahead.
-pub const LOOK_AHEAD_MS: u64 = 10 * SKEW_MS;
+pub const LOOKAHEAD_MS: u64 = 10 * SKEW_MS;
 /// A row that is offered, and does not change, is offered again after this time.
 const RESERVATION_MS: u64 = 1_000;
 /// A job without a group may go before one that is this much older, if that saves a request to
@@ -216,7 +216,7 @@ mod tests {
             .map(|it| (it * 7 % 5, Blob(it.to_string().into())))
             .collect();
         let mut window = Window::default();
-        window.extend_to((LOOK_AHEAD_MS, Blob::default()));
+        window.extend_to((LOOKAHEAD_MS, Blob::default()));
         all.iter().for_each(|row| note(&mut window, row, 0));
         assert_eq!(
             (window.rows.len(), window.ready_by_key.len()),
@@ -232,7 +232,7 @@ mod tests {
                     .collect();
                 window.extend_to(
                     page.last()
-                        .map_or((LOOK_AHEAD_MS, Blob::default()), |last| (*last).clone()),
+                        .map_or((LOOKAHEAD_MS, Blob::default()), |last| (*last).clone()),
                 );
                 page.into_iter().for_each(|row| note(&mut window, row, 0));
             }
@@ -259,7 +259,7 @@ mod tests {
             ("~a", "b", 1, remote),
         ] {
             let mut window = Window::default();
-            window.extend_to((LOOK_AHEAD_MS, Blob::default()));
+            window.extend_to((LOOKAHEAD_MS, Blob::default()));
             window.update_row(
                 Blob(older.into()),
                 remote,
@@ -294,7 +294,7 @@ mod tests {
     fn an_offered_row_is_reserved_until_it_changes() {
         let row = (5, Blob("a".into()));
         let mut window = Window::default();
-        window.extend_to((LOOK_AHEAD_MS, Blob::default()));
+        window.extend_to((LOOKAHEAD_MS, Blob::default()));
         note(&mut window, &row, 1);
         assert_eq!(
             window

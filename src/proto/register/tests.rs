@@ -263,7 +263,7 @@ fn beat(random: u64) -> TaskRequest {
 }
 
 #[test]
-fn a_life_ends_only_when_a_rival_asks_after_a_whole_patience_under_one_leader() {
+fn a_session_ends_only_when_a_rival_asks_after_a_whole_timeout_under_one_leader() {
     let mut site = Site::new(1, Tasks::default());
     let challenge = || TaskRequest::Challenge(life(1));
     assert_eq!(site.ask(enrol(1)), TaskResponse::Recorded);

@@ -355,7 +355,7 @@ pub enum Reply {
     Beat {
         report: Report,
         wall_ms: u64,
-        wish: Option<u64>,
+        comparison_request: Option<u64>,
     },
     Delivered {
         floors: Floors,
@@ -379,7 +379,7 @@ pub enum News {
         theirs: Option<Report>,
         error: Option<String>,
     },
-    Wish(u64),
+    CompareRequested(u64),
     Granted(Granted),
 }
 

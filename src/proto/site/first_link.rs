@@ -84,7 +84,7 @@ pub fn obstacle(local: Contents, remote: Contents) -> Option<Obstacle> {
 
 impl Obstacle {
     /// Describes the obstacle and its remedy.
-    pub fn in_words(self, bucket: &str) -> String {
+    pub fn describe(self, bucket: &str) -> String {
         let only_deletes = |site: &str| {
             format!(
                 "bucket `{bucket}` has no values on {site}, but it remembers deleted keys, and the link would delete them on \

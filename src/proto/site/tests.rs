@@ -66,13 +66,13 @@ fn link(other: u128, terms: Terms, kind: Kind) -> Command {
 
 fn begun() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity {
+    let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [0; 32],
     };
-    state.apply(Command::Begin(birth)).unwrap();
+    state.apply(Command::Begin(cluster_identity)).unwrap();
     state.sections.format = Level::OLDEST.format();
     state
 }

@@ -319,7 +319,7 @@ impl SourceCommand {
     }
 
     /// The audit text: the rest of a sentence that begins with the author.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Put { name, put } | Self::PutTable { name, put, .. } => {
                 let Put {

@@ -48,13 +48,13 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
 
 fn with_source() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity {
+    let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [0; 32],
     };
-    state.apply(Command::Begin(birth)).unwrap();
+    state.apply(Command::Begin(cluster_identity)).unwrap();
     state.sections.format = Level::OLDEST.format();
     assert_eq!(
         apply(&mut state, put("s", json!({ "secret": "word" }))),
@@ -245,7 +245,7 @@ fn the_secret_stays_with_its_origin() {
         );
         assert_eq!(source(&state).secret.is_some(), is_kept, "{fields}");
     }
-    let words = put("s", json!({ "secret": "word" })).in_words();
+    let words = put("s", json!({ "secret": "word" })).describe();
     assert!(!words.contains("word") && !words.contains("k=1"), "{words}");
 }
 
@@ -332,7 +332,7 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
 
 #[test]
 fn the_guard_objects_by_the_share_of_vanished_rows() {
-    let judge = |keys, vanished, max| {
+    let verdict_of = |keys, vanished, max| {
         Comparison {
             rows: 5,
             keys,
@@ -343,20 +343,20 @@ fn the_guard_objects_by_the_share_of_vanished_rows() {
     };
     assert_eq!(
         [
-            judge(100, 10, 10),
-            judge(1, 1, 0),
-            judge(0, 0, 10),
-            judge(100, 80, 80),
-            judge(9, 9, 100)
+            verdict_of(100, 10, 10),
+            verdict_of(1, 1, 0),
+            verdict_of(0, 0, 10),
+            verdict_of(100, 80, 80),
+            verdict_of(9, 9, 100)
         ],
         [None; 5]
     );
     assert_eq!(
-        [judge(100, 11, 10), judge(100, 50, 10), judge(100, 2, 0)],
+        [verdict_of(100, 11, 10), verdict_of(100, 50, 10), verdict_of(100, 2, 0)],
         [Some(ImportFailure::TooManyGone); 3]
     );
     assert_eq!(
-        [judge(100, 51, 10), judge(100, 81, 80)],
+        [verdict_of(100, 51, 10), verdict_of(100, 81, 80)],
         [Some(ImportFailure::MostRowsGone); 2]
     );
     assert_eq!(

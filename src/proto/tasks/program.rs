@@ -21,12 +21,12 @@ const PROGRAM_LISTED_MS: u64 = 60_000;
 pub struct Life {
     pub name: String,
     /// The heartbeat timeout: how long the program may be silent before another gets its work.
-    pub patience_ms: u64,
+    pub timeout_ms: u64,
     pub random: u64,
 }
 
 impl Life {
-    pub fn new(name: &str, patience_ms: u64, random: u64) -> Result<Self, TaskError> {
+    pub fn new(name: &str, timeout_ms: u64, random: u64) -> Result<Self, TaskError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._@-".contains(c);
         if !(1..=PROGRAM_NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_allowed) {
             let rule = format!(
@@ -37,7 +37,7 @@ impl Life {
 
         Ok(Self {
             name: name.to_owned(),
-            patience_ms,
+            timeout_ms,
             random,
         })
     }
@@ -47,12 +47,12 @@ impl Life {
         let read = || {
             let mut parts = text.splitn(3, '.');
             let random = u64::from_str_radix(parts.next()?, 16).ok()?;
-            let patience_ms = parts
+            let timeout_ms = parts
                 .next()?
                 .parse()
                 .ok()
                 .filter(|ms| TIMEOUT_MS.contains(ms))?;
-            Self::new(parts.next()?, patience_ms, random).ok()
+            Self::new(parts.next()?, timeout_ms, random).ok()
         };
         read().ok_or_else(|| {
             TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered")
@@ -62,7 +62,7 @@ impl Life {
 
 impl std::fmt::Display for Life {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:016x}.{}.{}", self.random, self.patience_ms, self.name)
+        write!(f, "{:016x}.{}.{}", self.random, self.timeout_ms, self.name)
     }
 }
 
@@ -79,10 +79,10 @@ pub struct Holder {
 }
 
 impl Holder {
-    pub fn patience_ms(&self) -> u64 {
+    pub fn timeout_ms(&self) -> u64 {
         self.life
             .as_ref()
-            .map_or(NODE_TIMEOUT_MS, |life| life.patience_ms)
+            .map_or(NODE_TIMEOUT_MS, |life| life.timeout_ms)
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Programs(BTreeMap<String, (Program, u64)>);
 
 impl Programs {
     pub(super) fn beat(&mut self, mut program: Program, now_ms: u64) -> Result<(), TaskError> {
-        let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.patience_ms;
+        let is_up = |(known, beat_ms): &(Program, u64)| now_ms < beat_ms + known.life.timeout_ms;
         let name = program.life.name.clone();
 
         match self.0.get(&name) {
@@ -166,7 +166,7 @@ impl Programs {
     /// Lists the recently active programs, each with the milliseconds since its last heartbeat.
     pub(super) fn list(&mut self, now_ms: u64) -> Vec<(Program, u64)> {
         self.0.retain(|_, (known, beat_ms)| {
-            now_ms < *beat_ms + known.life.patience_ms + PROGRAM_LISTED_MS
+            now_ms < *beat_ms + known.life.timeout_ms + PROGRAM_LISTED_MS
         });
 
         self.0

@@ -90,7 +90,7 @@ pub enum TaskResponse {
     /// The control state has recorded the requested change.
     Recorded,
     /// The challenged session is still alive.
-    Heard {
+    Alive {
         silent_ms: u64,
     },
 }
@@ -312,7 +312,7 @@ impl Scheduler {
         let evicted = tasks
             .lives
             .all()
-            .find(|other| is_full && self.silence_ms(other, now) >= other.patience_ms);
+            .find(|other| is_full && self.silence_ms(other, now) >= other.timeout_ms);
         if let Some(silent) = evicted {
             return Ok(self.retire(tasks, silent.clone(), then));
         }
@@ -332,8 +332,8 @@ impl Scheduler {
         let silent_ms = self.silence_ms(&life, now);
         if tasks.lives.get(&life.to_string()).is_none() {
             Step::Answer(TaskResponse::Recorded)
-        } else if silent_ms < life.patience_ms {
-            Step::Answer(TaskResponse::Heard { silent_ms })
+        } else if silent_ms < life.timeout_ms {
+            Step::Answer(TaskResponse::Alive { silent_ms })
         } else {
             self.retire(tasks, life.clone(), TaskRequest::Challenge(life))
         }
@@ -407,7 +407,7 @@ impl Scheduler {
             if self
                 .programs
                 .silence_ms(life, now.steady_ms)
-                .is_none_or(|ms| ms >= life.patience_ms)
+                .is_none_or(|ms| ms >= life.timeout_ms)
             {
                 return Ok(Step::Answer(TaskResponse::Silent));
             }
@@ -497,7 +497,7 @@ impl Scheduler {
             let _name_taken = self.note_heartbeat(life, &current.holder, now);
         }
 
-        let good_for_ms = lease_ms(current.holder.patience_ms(), now);
+        let good_for_ms = lease_ms(current.holder.timeout_ms(), now);
         Ok(Lease {
             tick_ms: run.tick_ms,
             fence,
@@ -515,7 +515,7 @@ impl Scheduler {
     ) -> Result<TaskResponse, TaskError> {
         let life = program.life.clone();
         // A new leader first gives the process that already has this name time to reach it.
-        let open_at_ms = self.active_since_ms() + life.patience_ms.min(TIMEOUT_MS_DEFAULT);
+        let open_at_ms = self.active_since_ms() + life.timeout_ms.min(TIMEOUT_MS_DEFAULT);
         if is_new && self.is_successor && now.steady_ms < open_at_ms {
             return Ok(TaskResponse::NotReady);
         }
@@ -528,7 +528,7 @@ impl Scheduler {
             }
         }
         Ok(TaskResponse::Program {
-            good_for_ms: lease_ms(life.patience_ms, now),
+            good_for_ms: lease_ms(life.timeout_ms, now),
             fences,
         })
     }
@@ -555,7 +555,7 @@ impl Timers {
     }
 
     fn timeout_left_ms(&self, current: &Try, now: Now) -> u64 {
-        (self.beat_ms + current.holder.patience_ms()).saturating_sub(now.steady_ms)
+        (self.beat_ms + current.holder.timeout_ms()).saturating_sub(now.steady_ms)
     }
 
     /// The try that a holder may begin now, or the milliseconds until there may be one.
@@ -644,7 +644,7 @@ impl Timers {
                 let must_stop = self.must_stop(task, now);
                 let silent_ms = now.steady_ms.saturating_sub(self.beat_ms);
                 let has_no_successor = definition.is_always()
-                    && silent_ms >= current.holder.patience_ms() + SUCCESSOR_MS;
+                    && silent_ms >= current.holder.timeout_ms() + SUCCESSOR_MS;
                 if self.timeout_left_ms(current, now) == 0
                     && (is_last || must_stop || has_no_successor)
                 {

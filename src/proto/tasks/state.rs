@@ -195,7 +195,7 @@ impl Change {
 
 impl TaskCommand {
     /// The audit text: the rest of a sentence that begins with the author.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Put {
                 name, definition, ..

@@ -153,7 +153,7 @@ mod tests {
     use super::{BYTES_MAX, Blob, Cursor, Feed, NodeId, POLLER_LEASE_MS};
 
     #[test]
-    fn a_poller_gets_each_key_or_is_told_of_the_gap() {
+    fn a_poller_gets_each_key_or_a_gap() {
         let mut feed = Feed::new(7);
         let key = |len| Blob(vec![b'k'; len].into());
         let me = NodeId(1);

@@ -537,7 +537,7 @@ impl Share {
                 .map_err(|wait_s| self.refuse_volume(per_hour, wait_s));
         }
 
-        let volume = size::limit_in_words(per_hour);
+        let volume = size::describe_limit(per_hour);
         Err(NodeError::OutOfRange {
             field: "volume",
             reason: format!(
@@ -611,7 +611,7 @@ impl Share {
         self.count_refusal();
         NodeError::VolumeUsedUp {
             owner: self.owner,
-            volume: size::limit_in_words(per_hour),
+            volume: size::describe_limit(per_hour),
             wait_s,
         }
     }

@@ -155,7 +155,7 @@ mod tests {
     use ringfort_proto::kv::bucket::Definition;
 
     #[test]
-    fn a_wish_for_fewer_replicas_brings_their_majority() {
+    fn fewer_replicas_reset_the_quorums_to_their_majority() {
         let one = with_options(
             Definition::default(),
             &BucketOptions {

@@ -43,7 +43,7 @@ mod tests {
     use super::CatchUps;
 
     #[tokio::test]
-    async fn all_that_came_while_one_asked_share_the_next_question() {
+    async fn callers_that_arrive_during_a_request_share_the_next_one() {
         let shared = CatchUps::default();
         let queries = AtomicU64::new(0);
         let responses = Semaphore::new(0);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_goes_away_while_it_asks_leaves_the_question_to_the_next() {
+    async fn a_cancelled_caller_leaves_the_request_to_the_next() {
         let shared = Arc::new(CatchUps::default());
         let queries = AtomicU64::new(0);
         let mut gone = Box::pin(shared.after_now(std::future::pending()));

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_ignores_the_clusters_authority_says_so() {
+    fn a_machine_that_ignores_the_clusters_authority_reports_it() {
         let machine =
             Config::from_text("mail_server = \"smtp://relay\"\nmail_password_file = \"/p\"")
                 .unwrap();

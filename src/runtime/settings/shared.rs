@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Configuration, secrets};
 use crate::caller::Caller;
-use crate::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use crate::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use crate::error::NodeError;
 use crate::settings::{mail, release_keys};
 use crate::worker;
@@ -19,7 +19,7 @@ use ringfort_proto::control::rejection::{Reason, invalid_field};
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, S3_URL};
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Setting")]
@@ -92,12 +92,12 @@ impl Configuration {
     pub async fn view(&self) -> SettingsView {
         let (responses, unanswered) = self
             .cluster
-            .ask_all(Question::Locks, DIAGNOSIS_TIMEOUT, async { self.locks() })
+            .ask_all(DiagnosisQuery::Locks, DIAGNOSIS_TIMEOUT, async { self.locks() })
             .await;
         let state = self.control.state();
         let view = |(key, group): (&'static str, shared::Group)| {
             let value = state.sections.settings.get(key);
-            let (default, help) = shared::about(key);
+            let (default, help) = shared::default_and_help(key);
             SettingView {
                 key: key.to_owned(),
                 group: group.name.to_owned(),
@@ -196,7 +196,7 @@ impl Configuration {
             .filter(|(key, new)| old.get(*key) != new.as_ref());
         let descriptions: Vec<_> = differing
             .map(|(key, new)| {
-                shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref()))
+                shared::describe_change(key, &text(old.get(key)), &text(new.as_ref()))
             })
             .collect();
         if !descriptions.is_empty() {

@@ -11,40 +11,40 @@ use crate::error::NodeError;
 use ringfort_base::tasks::{Kind, TaskStats};
 use ringfort_base::{tasks, time};
 
-fn looked(name: &str) -> TaskStats {
-    tasks::look()
+fn stats_of(name: &str) -> TaskStats {
+    tasks::snapshot()
         .into_iter()
-        .find(|looked| looked.name == name)
+        .find(|stats_of| stats_of.name == name)
         .unwrap()
 }
 
 #[tokio::test]
 async fn a_kept_task_that_panics_is_begun_again_and_the_failure_is_known() {
-    let (tell, mut told) = watch::channel(0);
-    let tell = Arc::new(tell);
+    let (sender, mut receiver) = watch::channel(0);
+    let sender = Arc::new(sender);
     let lives = Arc::new(AtomicU32::new(0));
     let kept = keep("test-kept", move || {
-        let tell = Arc::clone(&tell);
+        let sender = Arc::clone(&sender);
         let life = lives.fetch_add(1, Ordering::SeqCst) + 1;
         async move {
             assert!(life != 1, "the first life ends badly");
-            tell.send_replace(life);
+            sender.send_replace(life);
         }
     });
-    told.wait_for(|life| *life == 2).await.unwrap();
+    receiver.wait_for(|life| *life == 2).await.unwrap();
     kept.await.unwrap();
-    let looked = looked("test-kept");
+    let stats_of = stats_of("test-kept");
     assert_eq!(
         (
-            looked.kind,
-            looked.failed,
-            looked.begun_again,
-            looked.running
+            stats_of.kind,
+            stats_of.failed,
+            stats_of.begun_again,
+            stats_of.running
         ),
         (Kind::Kept, 1, 1, 0)
     );
-    assert_eq!(looked.failure.unwrap().why, "the first life ends badly");
-    assert!(looked.since > ringfort_base::time::WallTime::ZERO);
+    assert_eq!(stats_of.failure.unwrap().why, "the first life ends badly");
+    assert!(stats_of.since > ringfort_base::time::WallTime::ZERO);
 }
 
 #[tokio::test]
@@ -54,13 +54,13 @@ async fn a_task_that_ends_badly_is_counted_and_harms_no_other() {
     let failed: Result<(), _> = bad.await;
     assert!(failed.is_err());
     assert_eq!(good.await.unwrap(), Some("test-once"));
-    let looked = looked("test-once");
+    let stats_of = stats_of("test-once");
     assert_eq!(
         (
-            looked.begun,
-            looked.failed,
-            looked.running,
-            looked.begun_again
+            stats_of.begun,
+            stats_of.failed,
+            stats_of.running,
+            stats_of.begun_again
         ),
         (2, 1, 0, 0)
     );
@@ -79,16 +79,16 @@ async fn what_blocks_is_named_measured_and_its_panic_is_an_error() {
             ..
         })
     );
-    let looked = looked("test-blocking");
-    assert_eq!((looked.turns, looked.failed), (2, 1));
+    let stats_of = stats_of("test-blocking");
+    assert_eq!((stats_of.turns, stats_of.failed), (2, 1));
     assert!(
-        looked.busy <= begun.elapsed()
-            && looked.longest <= looked.busy + std::time::Duration::from_micros(1)
+        stats_of.busy <= begun.elapsed()
+            && stats_of.longest <= stats_of.busy + std::time::Duration::from_micros(1)
     );
 }
 
 #[tokio::test]
-async fn a_sample_tells_how_busy_a_task_was_since() {
+async fn a_sample_measures_how_busy_a_task_was_since_the_last() {
     let spun = || {
         let begun = time::mono();
         while begun.elapsed().as_millis() < 5 {}
@@ -97,7 +97,7 @@ async fn a_sample_tells_how_busy_a_task_was_since() {
     tasks::sample();
     let before = tasks::window().unwrap();
     spawn("test-sampled", async move { spun() }).await.unwrap();
-    let after = looked("test-sampled");
+    let after = stats_of("test-sampled");
     let sampled = before.busy.get("test-sampled").copied().unwrap_or_default();
     assert!(
         after.busy - sampled >= std::time::Duration::from_millis(5),
@@ -120,7 +120,7 @@ async fn timed_measuring_costs_little() {
     .unwrap();
     let each = begun.elapsed() / TURNS;
     println!("a turn of a measured task takes {each:?}, with all there is around it");
-    assert!(looked("test-cost").turns >= u64::from(TURNS));
+    assert!(stats_of("test-cost").turns >= u64::from(TURNS));
     assert!(
         each.as_micros() < 50,
         "{each:?}: even on a busy machine, built without optimisation"

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_error_of_the_engine_is_kept_and_nobody_else_is_heard() {
+    fn the_first_error_of_the_engine_is_kept_and_other_sources_are_ignored() {
         install_logger();
         log::error!(target: "fjall", "an error");
         assert!(first_error().is_some());

@@ -35,7 +35,7 @@ impl Opened {
     }
 }
 
-fn birth(tag: u64) -> JournalIdentity {
+fn journal_identity(tag: u64) -> JournalIdentity {
     JournalIdentity {
         cluster: ClusterId(7),
         node: NodeId(9),
@@ -51,7 +51,7 @@ fn open(disk: &MemoryDisk, sizes: Sizes) -> Result<Opened, JournalError> {
         groups.push(records.iter().map(|record| record.to_vec()).collect());
         Ok(())
     };
-    let (log, report) = recovery::open(Arc::new(disk.clone()), sizes, Some(birth(TAG)), replay)?;
+    let (log, report) = recovery::open(Arc::new(disk.clone()), sizes, Some(journal_identity(TAG)), replay)?;
     Ok(Opened {
         log,
         report,

@@ -20,7 +20,7 @@ use crate::journal::needed::Needed;
 use crate::journal::{JournalError, Position};
 use ringfort_base::limits::MERGED_BYTES_MAX;
 use ringfort_base::time;
-use ringfort_observe::alarm::judge::SYNC_BUCKETS;
+use ringfort_observe::alarm::detect::SYNC_BUCKETS;
 
 type Ack = oneshot::Sender<Result<(), NotCommitted>>;
 

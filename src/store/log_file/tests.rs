@@ -151,7 +151,7 @@ fn time_level_and_marks_select_lines() {
 }
 
 #[test]
-fn a_log_that_is_full_forgets_its_oldest_segment_and_says_so() {
+fn a_full_log_drops_its_oldest_segment_and_reports_it() {
     let dir = tempfile::tempdir().unwrap();
     let mut writer = filled(dir.path(), 100);
     for stamp in 101..60_000 {

@@ -210,15 +210,15 @@ fn open_with<D: Disk, I: Index>(
     }
 
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
-    let birth = recovery::JournalIdentity {
+    let journal_identity = recovery::JournalIdentity {
         cluster: owner.cluster,
         node: owner.node,
         generation: 0,
         tag,
     };
-    let birth = owner.is_first_start.then_some(birth);
+    let journal_identity = owner.is_first_start.then_some(journal_identity);
     let (mut log, mut report) =
-        recovery::open(Arc::clone(&disk), sizes, birth, &mut |records, behind| {
+        recovery::open(Arc::clone(&disk), sizes, journal_identity, &mut |records, behind| {
             replay.group(records, behind.group - 1)
         })?;
     report.repairs.extend(replay.finish(log.position().group)?);

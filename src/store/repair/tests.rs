@@ -147,13 +147,13 @@ impl Site {
         fs::remove_dir_all(self.path("journal")).unwrap();
         fs::create_dir(self.path("journal")).unwrap();
 
-        let birth = recovery::JournalIdentity {
+        let journal_identity = recovery::JournalIdentity {
             cluster: old.cluster,
             node: old.node,
             generation: 1,
             tag: old.tag,
         };
-        recovery::create_at(disk, SIZES, birth, old.proven.group)
+        recovery::create_at(disk, SIZES, journal_identity, old.proven.group)
             .unwrap()
             .close()
             .unwrap();

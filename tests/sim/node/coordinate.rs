@@ -434,7 +434,7 @@ impl Node {
     /// The partition that a job pulls, if it does.
     pub(super) fn pulled_by(&self, job: u64) -> Option<PartitionId> {
         match self.jobs.get(&job)?.work {
-            Work::Question { partition, .. } => Some(partition),
+            Work::StrongRequest { partition, .. } => Some(partition),
             _ => None,
         }
     }
@@ -442,7 +442,7 @@ impl Node {
     /// An answer of an owner.
     pub(super) fn told(&mut self, io: &mut Io, from: NodeId, job: u64, floor: u64, tell: Tell) {
         match self.jobs.get(&job).map(|job| &job.work) {
-            Some(Work::Question {
+            Some(Work::StrongRequest {
                 partition,
                 question,
             }) => {

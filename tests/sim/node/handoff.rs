@@ -121,7 +121,7 @@ impl Node {
             };
             let job = self.new_job(
                 io,
-                Job::new(Work::Question {
+                Job::new(Work::StrongRequest {
                     partition,
                     question,
                 }),

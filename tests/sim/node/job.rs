@@ -102,7 +102,7 @@ pub enum Work {
         key: KeyId,
     },
     /// A question about a partition on its way.
-    Question {
+    StrongRequest {
         /// Which.
         partition: PartitionId,
         /// Its number there.

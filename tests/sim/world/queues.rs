@@ -21,7 +21,7 @@ use ringfort_proto::queue::row::{self, Body, Head, Row};
 use ringfort_proto::queue::step::{
     JobCommand, LeaseTerms, LeasedJob, NewJob, Reply, Report, Step, TargetJobs,
 };
-use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Window};
+use ringfort_proto::queue::window::{LOOKAHEAD_MS, OfferContext, Window};
 
 const GROUPS: usize = 4;
 /// The jobs of the groups below this one have no TTL and enough tries, so each must be done, in
@@ -218,7 +218,7 @@ impl World {
             leads: Partitions::default(),
         };
         let mut window = Window::default();
-        window.extend_to((now_ms + LOOK_AHEAD_MS, Blob::default()));
+        window.extend_to((now_ms + LOOKAHEAD_MS, Blob::default()));
         for key in 0..GROUPS {
             let Some(place) = self.hosts_of(key).iter().position(|owner| *owner == host) else {
                 continue;

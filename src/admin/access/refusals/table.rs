@@ -20,10 +20,10 @@ use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
 use ringfort_observe::refusals::{GROUPS_MAX, Group, Last, Row, TokenState};
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::key;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::questions::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 
 /// The credential that a request presented.
 #[derive(Debug, Clone)]
@@ -276,7 +276,7 @@ impl Refusals {
     pub async fn view(&self) -> RefusalsView {
         let (tables, unanswered) = self
             .cluster
-            .ask_all(Question::Refusals, DIAGNOSIS_TIMEOUT, async {
+            .ask_all(DiagnosisQuery::Refusals, DIAGNOSIS_TIMEOUT, async {
                 self.local_refusal_rows()
             })
             .await;

@@ -168,7 +168,7 @@ impl Guard {
 }
 
 /// The address and text of an audit entry.
-fn in_words(failed: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
+fn describe(failed: Option<&FailureGroup>, count: u64) -> (Option<IpAddr>, String) {
     match failed {
         Some((how, from)) => (*from, format!("{count} failed to sign in {how}")),
         None => (
@@ -223,7 +223,7 @@ impl Access {
     pub(crate) async fn audit_failures(&self) {
         let lines = self.guard.lock().due_entries(self.steady_ms());
         for (failed, count) in lines {
-            let (from, what) = in_words(failed.as_ref(), count);
+            let (from, what) = describe(failed.as_ref(), count);
             match self
                 .control
                 .record_audit(&Caller::anonymous(from), AuditAction::Session, what)
@@ -256,7 +256,7 @@ impl Access {
 mod tests {
     use std::net::IpAddr;
 
-    use super::{Guard, in_words, network};
+    use super::{Guard, describe, network};
 
     fn ip(text: &str) -> Option<IpAddr> {
         Some(text.parse().unwrap())
@@ -267,7 +267,7 @@ mod tests {
         let mut lines = Vec::new();
         for (failed, count) in guard.due_entries(now_ms) {
             guard.mark_recorded(failed.as_ref(), count);
-            lines.push(in_words(failed.as_ref(), count).1);
+            lines.push(describe(failed.as_ref(), count).1);
         }
         lines
     }

@@ -359,7 +359,7 @@ impl SignOn {
                 name: name.clone(),
                 user,
             };
-            self.change_user(&caller, command.in_words(), command)
+            self.change_user(&caller, command.describe(), command)
                 .await?;
             self.access.close_claim();
         }

@@ -16,17 +16,17 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test]
 async fn tasks_run_in_order_and_a_panic_ends_only_its_own() {
     let queue = RequestQueue::new();
-    let (tell, mut told) = mpsc::channel(8);
+    let (sender, mut receiver) = mpsc::channel(8);
     for number in 0..5 {
-        let tell = tell.clone();
+        let sender = sender.clone();
         queue.spawn(Caught::new(async move {
             assert_ne!(number, 2);
-            tell.try_send(number).unwrap();
+            sender.try_send(number).unwrap();
         }));
     }
-    drop(tell);
+    drop(sender);
     for expected in [Some(0), Some(1), Some(3), Some(4), None] {
-        assert_eq!(told.recv().await, expected);
+        assert_eq!(receiver.recv().await, expected);
     }
 }
 
@@ -34,16 +34,16 @@ async fn tasks_run_in_order_and_a_panic_ends_only_its_own() {
 async fn tasks_get_past_one_that_blocks() {
     let queue = RequestQueue::new();
     let (release, released) = std::sync::mpsc::sync_channel(1);
-    let (tell, mut told) = oneshot::channel();
+    let (sender, mut receiver) = oneshot::channel();
     queue.spawn(Caught::new(async move {
-        tell.send(released.recv_timeout(TIMEOUT)).unwrap()
+        sender.send(released.recv_timeout(TIMEOUT)).unwrap()
     }));
     queue.spawn(Caught::new(async move { release.send(()).unwrap() }));
-    while told.is_empty() {
+    while receiver.is_empty() {
         std::thread::park_timeout(Duration::from_millis(5));
         queue.relieve(queue.now_ns());
     }
-    assert_eq!(told.try_recv(), Ok(Ok(())));
+    assert_eq!(receiver.try_recv(), Ok(Ok(())));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

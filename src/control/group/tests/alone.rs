@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use crate::consensus::{Consensus, Proposal};
-use crate::group::tests::{begin, birth, put};
+use crate::group::tests::{begin, cluster_identity, put};
 use crate::group::{Group, StartMode};
 use crate::lane::NoPeers;
 use crate::{recover, snapshot};
@@ -24,7 +24,7 @@ async fn open(dir: &Path) -> Group {
     Group::open(
         dir,
         NodeId(1),
-        StartMode::Found(birth(1)),
+        StartMode::Found(cluster_identity(1)),
         Arc::new(NoPeers),
         on_poison,
     )
@@ -282,7 +282,7 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
         &dir,
         &base.path().join("aside-2"),
         NodeId(1),
-        birth(1),
+        cluster_identity(1),
         &|| Ok(Default::default()),
     )
     .unwrap();
@@ -294,8 +294,8 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     let group = open(&dir).await;
     let state = group.state();
     assert_eq!(
-        state.birth.as_ref().map(|birth| birth.cluster),
-        before.birth.as_ref().map(|birth| birth.cluster)
+        state.cluster_identity.as_ref().map(|cluster_identity| cluster_identity.cluster),
+        before.cluster_identity.as_ref().map(|cluster_identity| cluster_identity.cluster)
     );
     assert!(
         state.layout.version > before.layout.version,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
-use crate::group::tests::{Cluster, Net, birth, eventually, is_refusal, names, put};
+use crate::group::tests::{Cluster, Net, cluster_identity, eventually, is_refusal, names, put};
 use crate::group::{Group, StartMode, spawn};
 use crate::lane::NoPeers;
 use crate::message::{Request, RequestFrame};
@@ -117,7 +117,7 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() {
+async fn a_voter_that_was_cut_off_or_receives_nothing_does_not_depose_the_leader() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let led = cluster.node(leader);
@@ -153,7 +153,7 @@ async fn a_voter_that_was_cut_off_or_hears_nothing_does_not_depose_the_leader() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why() {
+async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_with_a_reason() {
     let cluster = Cluster::of(3).await;
     cluster.leader().await;
     (1..=3).for_each(|node| cluster.isolate(node));
@@ -198,7 +198,7 @@ async fn with_all_lanes_cut_every_node_refuses_within_two_seconds_and_says_why()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_with_a_slow_disk_is_heard_for_two_seconds_and_says_then_that_it_leads_no_more() {
+async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_steps_down() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let led = cluster.node(leader);
@@ -244,7 +244,7 @@ async fn a_group_that_ends_by_itself_ends_the_process() {
     let opened = Group::open(
         dir.path(),
         NodeId(1),
-        StartMode::Found(birth(1)),
+        StartMode::Found(cluster_identity(1)),
         Arc::new(NoPeers),
         on_poison,
     )

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
-use crate::group::tests::{begin, birth};
+use crate::group::tests::{begin, cluster_identity};
 use crate::group::{Group, StartMode};
 use crate::lane::NoPeers;
 use crate::log::record::{Base, Record};
@@ -144,7 +144,7 @@ fn state() -> State {
     ] {
         let order = Command::Ordered {
             by: by.clone(),
-            what: command.in_words(),
+            what: command.describe(),
             command: Box::new(command),
         };
         state.apply(order).unwrap();
@@ -186,9 +186,9 @@ const REQUEST_CONTEXT: &str = "020203020507d15942ef";
 const REPLY: &str = "020204010005746f6b656e01377588c1ab";
 
 #[test]
-fn a_question_and_its_answer_are_sent_in_these_bytes() {
+fn a_request_and_its_response_are_sent_in_these_bytes() {
     let ask = Request::Propose(Blob(Command::RemoveToken { id: 7 }.to_bytes().into()));
-    let question = RequestFrame { generation: 2, ask };
+    let frame = RequestFrame { generation: 2, ask };
     let refused = Refused::NotFound {
         what: "token",
         name: "7".into(),
@@ -199,12 +199,12 @@ fn a_question_and_its_answer_are_sent_in_these_bytes() {
     };
     assert_eq!(
         (
-            codec::hex(&question.seal()).as_str(),
+            codec::hex(&frame.seal()).as_str(),
             codec::hex(&reply.seal()).as_str()
         ),
         (REQUEST_CONTEXT, REPLY)
     );
-    assert_eq!(RequestFrame::unseal(&question.seal()), Some(question));
+    assert_eq!(RequestFrame::unseal(&frame.seal()), Some(frame));
     assert_eq!(
         ResponseFrame::unseal(&reply.seal()),
         Some(reply),
@@ -213,13 +213,13 @@ fn a_question_and_its_answer_are_sent_in_these_bytes() {
 }
 
 #[tokio::test]
-async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
+async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let on_poison = Box::new(|error: &_| panic!("{error}"));
     let opened = Group::open(
         dir.path(),
         NodeId(1),
-        StartMode::Found(birth(1)),
+        StartMode::Found(cluster_identity(1)),
         Arc::new(NoPeers),
         on_poison,
     )
@@ -227,15 +227,15 @@ async fn what_is_no_question_or_a_lie_is_refused_and_changes_nothing() {
     let group = opened.unwrap().0;
     group.propose(begin()).await.unwrap();
     let before = (group.status().term, group.status().last);
-    let says = async |body: Vec<u8>| {
+    let response_to = async |body: Vec<u8>| {
         ResponseFrame::unseal(&group.handle(NodeId(2), body).await)
             .unwrap()
             .answer
     };
     let unable = |answer: &Response| matches!(answer, Response::Unable(_));
-    assert!(unable(&says(Vec::new()).await) && unable(&says(vec![7; 100]).await));
-    assert!(unable(&says(vec![0; CONTROL_MESSAGE_BYTES_MAX + 1]).await));
-    let ask = async |ask: Request| says(RequestFrame { generation: 0, ask }.seal()).await;
+    assert!(unable(&response_to(Vec::new()).await) && unable(&response_to(vec![7; 100]).await));
+    assert!(unable(&response_to(vec![0; CONTROL_MESSAGE_BYTES_MAX + 1]).await));
+    let ask = async |ask: Request| response_to(RequestFrame { generation: 0, ask }.seal()).await;
     // Nobody stands or leads for node 1 but itself.
     let own = Ballot {
         term: 9,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
+use crate::group::tests::{Cluster, cluster_identity, eventually, names, put, recovery};
 use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
 use crate::recover;
 use ringfort_base::codec::Blob;
@@ -21,7 +21,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
     let mut cluster = Cluster::of_one().await;
     cluster.node(1).propose(put("alone")).await.unwrap();
     cluster.restart(1).await;
-    cluster.start(2, StartMode::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     eventually("its copy", || {
@@ -38,7 +38,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         second.state().buckets.contains_key("by-a-learner"),
         "shown where it was given"
     );
-    cluster.start(3, StartMode::Join(birth(3))).await;
+    cluster.start(3, StartMode::Join(cluster_identity(3))).await;
     cluster.set_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
@@ -155,7 +155,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     fill(&cluster, 1).await;
     let first = cluster.node(1);
     eventually("a purge", || first.0.metrics().purged).await;
-    cluster.start(2, StartMode::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     let state = cluster.node(1).state();
@@ -172,7 +172,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_counts_no_more() {
     let mut cluster = Cluster::of(3).await;
-    cluster.start(4, StartMode::Join(birth(4))).await;
+    cluster.start(4, StartMode::Join(cluster_identity(4))).await;
     cluster.set_members(&[1, 2, 3, 4]).await;
     let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.node(survivor).propose(put("kept")).await.unwrap();
@@ -226,11 +226,11 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     // A lost voter that turns up is not heard, whatever it says.
     for ask in [
         Request::Status,
-        Request::HearLeader { last: knows_more },
+        Request::PreVoteCheck { last: knows_more },
         Request::Propose(Blob(put("old").to_bytes().into())),
     ] {
-        let question = RequestFrame { generation: 6, ask }.seal();
-        let reply = ResponseFrame::unseal(&group.handle(NodeId(1), question).await).unwrap();
+        let frame = RequestFrame { generation: 6, ask }.seal();
+        let reply = ResponseFrame::unseal(&group.handle(NodeId(1), frame).await).unwrap();
         assert_eq!((reply.answer, reply.generation), (Response::Over, 7));
     }
     let lost = (1..=3).find(|node| *node != survivor).unwrap();
@@ -273,12 +273,12 @@ async fn a_node_speaks_for_itself_only() {
         command: Box::new(command.clone()),
     };
     let give = async |command: &Command, from: NodeId| {
-        let question = RequestFrame {
+        let frame = RequestFrame {
             generation: 0,
             ask: Request::Propose(Blob(command.to_bytes().into())),
         }
         .seal();
-        ResponseFrame::unseal(&leader.handle(from, question).await)
+        ResponseFrame::unseal(&leader.handle(from, frame).await)
             .unwrap()
             .answer
     };

@@ -67,12 +67,12 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         ask(
             &group,
             from,
-            Request::HearLeader {
+            Request::PreVoteCheck {
                 last: cluster.node(from).0.last()
             }
         )
         .await,
-        Response::HearNone(false)
+        Response::PreVoteGranted(false)
     );
     let append = |term| {
         let ballot = Ballot {

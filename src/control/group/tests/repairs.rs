@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
+use crate::group::tests::{Cluster, cluster_identity, eventually, names, put, recovery};
 use crate::recover::salvage;
 use crate::types::{EntryId, Members, MembershipEntry};
 use crate::{copy, log, recover, snapshot};
@@ -80,7 +80,7 @@ async fn what_release_0_5_0_left_after_recover_control_or_the_doctor_opens() {
 async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times()
 {
     let mut cluster = Cluster::of_one().await;
-    cluster.start(2, StartMode::Join(birth(2))).await;
+    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
     cluster.kill(2).await;
     let leader = cluster.node(1);
     let first = EntryId {
@@ -176,10 +176,10 @@ fn aside(cluster: &Cluster) -> PathBuf {
 fn repair(cluster: &Cluster) -> (Vec<String>, State) {
     let dir = cluster.dir(1);
     assert!(
-        salvage::heal_member(&dir, birth(1)).is_err(),
+        salvage::heal_member(&dir, cluster_identity(1)).is_err(),
         "a single node waits for an operator"
     );
-    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1), &|| {
+    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), cluster_identity(1), &|| {
         Ok(Default::default())
     })
     .unwrap();
@@ -306,7 +306,7 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
             fs::rename(aside(&cluster), &dir)
         }
         .unwrap();
-        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1), &|| {
+        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), cluster_identity(1), &|| {
             Ok(Default::default())
         })
         .unwrap();
@@ -328,7 +328,7 @@ async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others()
     fs::create_dir(&journal).unwrap();
     flip(&dir.join(SEGMENT), b"second");
 
-    assert!(salvage::heal_member(&dir, birth(1)).unwrap().is_some());
+    assert!(salvage::heal_member(&dir, cluster_identity(1)).unwrap().is_some());
     assert!(memory::read(&journal).unwrap().unwrap().pledge_broken);
     let group = cluster
         .start_with(1, StartMode::Known, VoteGuard::Broken)

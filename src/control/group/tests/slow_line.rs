@@ -2,7 +2,7 @@
 
 use crate::consensus::Consensus;
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, birth, eventually, put};
+use crate::group::tests::{Cluster, cluster_identity, eventually, put};
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 use ringfort_proto::control::{Applied, Command};
 
@@ -30,7 +30,7 @@ async fn a_node_behind_a_slow_line_joins_and_catches_up() {
     cluster.node(1).propose(largest('a')).await.unwrap();
 
     cluster.slow_down(2);
-    let slow = cluster.start(2, StartMode::Join(birth(2))).await;
+    let slow = cluster.start(2, StartMode::Join(cluster_identity(2))).await;
     cluster.set_members(&[1, 2]).await;
     assert_eq!(slow.propose(put("b")).await, Ok(Applied::Made));
     cluster.agree().await;

@@ -86,7 +86,7 @@ async fn nodes_at_each_others_addresses_are_found_there() {
 }
 
 #[tokio::test]
-async fn a_node_is_found_at_an_address_that_this_one_had_and_where_somebody_says() {
+async fn a_node_is_found_at_a_former_address_of_this_one_and_at_a_reported_one() {
     let authority = Authority::new();
     let [one, two, three] = [1, 2, 3].map(|node| Node::start(&authority.node(node)));
     two.know(&one);
@@ -262,8 +262,8 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let earlier = Node::start_with(&authority.node(2), incarnation(7, 4));
     earlier.know(&one);
     eventually("it is told of at both", || {
-        let told = |node: &Node| !node.inbox.twins.lock().is_empty();
-        told(&one) && told(&earlier)
+        let has_twin = |node: &Node| !node.inbox.twins.lock().is_empty();
+        has_twin(&one) && has_twin(&earlier)
     })
     .await;
     let listens = Some(Met::At(two.peers.address()));

@@ -98,17 +98,17 @@ async fn tls(node: &Node, config: ClientConfig) -> std::io::Result<TlsStream<Tcp
 }
 
 /// Sends `bytes` and returns all that the node sends until it closes the connection.
-async fn say(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
+async fn send_raw(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<u8> {
     let Ok(mut stream) = tls(node, client(identity)).await else {
         return Vec::new();
     };
     let _closed = stream.write_all(bytes).await;
     let _closed = stream.flush().await;
-    heard(&mut stream).await
+    received(&mut stream).await
 }
 
 /// Reads until the connection ends, cleanly or not.
-async fn heard(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
+async fn received(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut answer = Vec::new();
     let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
     assert!(ended.is_ok(), "the connection is closed");
@@ -194,14 +194,14 @@ async fn plain_bytes_end_in_the_handshake() {
     ] {
         let mut tcp = TcpStream::connect(one.peers.address()).await.unwrap();
         tcp.write_all(bytes).await.unwrap();
-        heard(&mut tcp).await;
+        received(&mut tcp).await;
         unharmed(&one, &two, Count::HandshakeFailed, times).await;
     }
     // TLS without the peer protocol's ALPN.
     let mut config = client(None);
     config.alpn_protocols.clear();
     let mut stream = tls(&one, config).await.unwrap();
-    heard(&mut stream).await;
+    received(&mut stream).await;
     unharmed(&one, &two, Count::HandshakeFailed, 4).await;
     let mut config = client(None);
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -254,7 +254,7 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
             frame(Kind::Request, b"ab"),
         ]
         .concat();
-        assert_eq!(say(&one, Some(identity), &words).await, b"", "{number}");
+        assert_eq!(send_raw(&one, Some(identity), &words).await, b"", "{number}");
         unharmed(&one, &two, Count::BadCertificate, number).await;
     }
     let words = [
@@ -322,15 +322,15 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
     for (times, lane) in (1..).zip(Lane::ALL) {
         let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
         assert_eq!(
-            refusal(&say(&one, None, &words).await).reason,
+            refusal(&send_raw(&one, None, &words).await).reason,
             Reason::Purpose
         );
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
     }
     // A guest sends something other than a request.
     for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello]) {
-        let said = frames(
-            &say(
+        let response = frames(
+            &send_raw(
                 &one,
                 None,
                 &[hello(Purpose::Join), frame(kind, b"ab")].concat(),
@@ -338,7 +338,7 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
             .await,
         );
         assert_eq!(
-            said.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
+            response.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
             [Kind::Hello]
         );
         unharmed(&one, &two, Count::NotAuthenticated, times).await;
@@ -367,7 +367,7 @@ async fn anything_before_the_first_words_ends_the_connection() {
             frame(Kind::Request, b"ab"),
         ]
         .concat();
-        assert_eq!(say(&one, who, &words).await, b"", "{kind:?}");
+        assert_eq!(send_raw(&one, who, &words).await, b"", "{kind:?}");
         unharmed(&one, &two, Count::BeforeHello, times).await;
     }
 }
@@ -395,19 +395,19 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
     ];
     for (count, bytes) in cases {
         let before = one.count(count);
-        say(&one, None, bytes).await;
+        send_raw(&one, None, bytes).await;
         unharmed(&one, &two, count, before + 1).await;
-        say(&one, Some(&third), bytes).await;
+        send_raw(&one, Some(&third), bytes).await;
         unharmed(&one, &two, count, before + 2).await;
-        say(&one, None, &[&hello(Purpose::Join), bytes].concat()).await;
+        send_raw(&one, None, &[&hello(Purpose::Join), bytes].concat()).await;
         unharmed(&one, &two, count, before + 3).await;
-        say(&one, Some(&third), &[&after, bytes].concat()).await;
+        send_raw(&one, Some(&third), &[&after, bytes].concat()).await;
         unharmed(&one, &two, count, before + 4).await;
     }
     // Until its Hello, even a member is held to the guest's frame limit.
     let before = one.count(Count::FrameTooLong);
-    say(&one, None, &too_long).await;
-    say(&one, Some(&third), &too_long).await;
+    send_raw(&one, None, &too_long).await;
+    send_raw(&one, Some(&third), &too_long).await;
     unharmed(&one, &two, Count::FrameTooLong, before + 2).await;
     // A truncated frame.
     for len in [2, 5, 9, good.len() - 1] {
@@ -416,14 +416,14 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
         stream.write_all(&after).await.unwrap();
         stream.write_all(&good[..len]).await.unwrap();
         stream.shutdown().await.unwrap();
-        heard(&mut stream).await;
+        received(&mut stream).await;
         unharmed(&one, &two, Count::FrameTruncated, before + 1).await;
     }
     // Parts before the Hello, or from a guest.
     let part = [&[9, 0, 0, 0, 1, 9], [0; 7].as_slice()].concat();
-    say(&one, None, &part).await;
-    say(&one, Some(&third), &part).await;
-    say(&one, None, &[hello(Purpose::Join), part].concat()).await;
+    send_raw(&one, None, &part).await;
+    send_raw(&one, Some(&third), &part).await;
+    send_raw(&one, None, &[hello(Purpose::Join), part].concat()).await;
     unharmed(&one, &two, Count::FrameUnexpected, 3).await;
     // Valid frames of kinds that an incoming lane does not accept.
     for (times, kind) in (4..).zip([
@@ -433,7 +433,7 @@ async fn spoilt_frames_end_the_connection_before_and_after_the_first_words() {
         Kind::NoResponse,
         Kind::Pong,
     ]) {
-        say(
+        send_raw(
             &one,
             Some(&third),
             &[after.as_slice(), &frame(kind, b"ab")].concat(),
@@ -488,7 +488,7 @@ async fn other_versions_are_refused_with_the_versions_named() {
         .into_iter()
         .flat_map(|other| purposes.map(|purpose| (other, purpose)));
     for (times, (other, purpose)) in (1..).zip(cases) {
-        let refusal = refusal(&say(&one, Some(&third), &hello_of(other, purpose)).await);
+        let refusal = refusal(&send_raw(&one, Some(&third), &hello_of(other, purpose)).await);
         assert_eq!(
             (
                 refusal.reason,
@@ -508,7 +508,7 @@ async fn other_versions_are_refused_with_the_versions_named() {
     let mut later = hello(Purpose::Join);
     later[4] = 9;
     assert_eq!(
-        refusal(&say(&one, Some(&third), &later).await).reason,
+        refusal(&send_raw(&one, Some(&third), &later).await).reason,
         Reason::Versions
     );
     unharmed(&one, &two, Count::FrameUnknown, 1).await;
@@ -531,7 +531,7 @@ async fn other_versions_are_refused_with_the_versions_named() {
 }
 
 #[tokio::test]
-async fn a_twin_is_refused_counted_and_told_of() {
+async fn a_twin_is_refused_counted_and_reported() {
     let (one, two, authority, _) = visited().await;
     let twin = authority.node(1);
     let words = [
@@ -540,7 +540,7 @@ async fn a_twin_is_refused_counted_and_told_of() {
     ]
     .concat();
     assert_eq!(
-        refusal(&say(&one, Some(&twin), &words).await).reason,
+        refusal(&send_raw(&one, Some(&twin), &words).await).reason,
         Reason::SameNode
     );
     unharmed(&one, &two, Count::SameNode, 1).await;
@@ -574,7 +574,7 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
         .await
         .unwrap();
     assert_eq!(
-        frames(&heard(&mut older).await).len(),
+        frames(&received(&mut older).await).len(),
         1,
         "its Hello, and its end"
     );
@@ -610,17 +610,17 @@ async fn a_member_that_is_not_known_here_is_refused() {
         frame(Kind::Message, b"ab"),
     ]
     .concat();
-    let refused = refusal(&say(&one, Some(&authority.node(9)), &words).await);
+    let refused = refusal(&send_raw(&one, Some(&authority.node(9)), &words).await);
     assert_eq!(refused.reason, Reason::NotAdmitted);
     unharmed(&one, &two, Count::NotAdmitted, 1).await;
 }
 
 #[tokio::test]
-async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_nothing_else() {
+async fn an_unknown_member_may_only_announce_itself() {
     let (one, two, authority, _) = visited().await;
     let node = Some(&authority.node(100));
     let answers = frames(
-        &say(
+        &send_raw(
             &one,
             node,
             &[
@@ -638,7 +638,7 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
         let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
         assert_eq!(
-            refusal(&say(&one, node, &words).await).reason,
+            refusal(&send_raw(&one, node, &words).await).reason,
             Reason::NotAdmitted
         );
     }
@@ -646,7 +646,7 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
 }
 
 #[tokio::test]
-async fn a_guest_asks_one_question() {
+async fn a_guest_may_send_one_request() {
     let (one, two, authority, _) = visited().await;
     let place = one.place();
     assert_eq!(
@@ -675,8 +675,8 @@ async fn a_guest_asks_one_question() {
         frame(Kind::Request, b"n6"),
     ]
     .concat();
-    let said = frames(&say(&one, None, &words).await);
-    let bodies: Vec<&[u8]> = said[1..]
+    let response = frames(&send_raw(&one, None, &words).await);
+    let bodies: Vec<&[u8]> = response[1..]
         .iter()
         .map(|frame| frame.body.as_slice())
         .collect();
@@ -715,7 +715,7 @@ async fn only_so_many_guests_are_answered_at_once() {
 }
 
 #[tokio::test]
-async fn callers_that_say_nothing_make_room_and_end() {
+async fn silent_callers_are_evicted_and_closed() {
     let authority = Authority::new();
     let mut settings = Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     settings.arrival_timeout = Duration::from_secs(3);
@@ -741,9 +741,9 @@ async fn callers_that_say_nothing_make_room_and_end() {
             "the oldest were closed"
         );
     }
-    heard(&mut shaken).await;
+    received(&mut shaken).await;
     for tcp in &mut silent {
-        heard(tcp).await;
+        received(tcp).await;
     }
     assert!(one.count(Count::ArrivalTimedOut) > 0);
     assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");

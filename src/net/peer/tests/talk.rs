@@ -15,7 +15,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_MESSAGE_BYTES_MAX;
 
 #[tokio::test]
-async fn messages_and_questions_go_both_ways_on_every_lane() {
+async fn messages_and_requests_go_both_ways_on_every_lane() {
     let (one, two) = pair().await;
     for lane in Lane::ALL {
         one.peers
@@ -43,7 +43,7 @@ async fn messages_and_questions_go_both_ways_on_every_lane() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_of_ten_thousand_answers_finds_its_question() {
+async fn each_of_ten_thousand_responses_finds_its_request() {
     let (one, two) = pair().await;
     let asking = (0..100_u32).map(|asker| {
         let one = &one;
@@ -116,7 +116,7 @@ async fn a_handler_that_panics_harms_no_other() {
 }
 
 #[tokio::test]
-async fn a_question_that_nobody_waits_for_is_forgotten() {
+async fn a_request_that_nobody_waits_for_is_dropped() {
     let (one, two) = pair().await;
     let short = Duration::from_millis(20);
     assert_eq!(
@@ -134,7 +134,7 @@ async fn a_question_that_nobody_waits_for_is_forgotten() {
 }
 
 #[tokio::test]
-async fn only_so_many_questions_wait_at_once() {
+async fn the_number_of_pending_requests_is_limited() {
     let (one, two) = pair().await;
     let calls: Vec<_> = (0..PEER_CALLS_MAX)
         .map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT))
@@ -156,7 +156,7 @@ async fn only_so_many_questions_wait_at_once() {
 }
 
 #[tokio::test]
-async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
+async fn a_peer_that_sends_too_many_requests_is_refused() {
     let (one, two) = pair().await;
     let mut asked = 0;
     while asked < PEER_REQUESTS_MAX {

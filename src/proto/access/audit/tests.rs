@@ -91,7 +91,7 @@ fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end()
 }
 
 #[test]
-fn a_hash_is_made_as_the_head_of_the_file_says() {
+fn a_hash_is_made_as_the_module_documents() {
     let mut log = Log::default();
     log.push(
         by("ann", 1_795_188_990_123),

@@ -316,7 +316,7 @@ fn what_differs_twice_is_brought_and_sent() {
 }
 
 #[test]
-fn what_changes_between_two_looks_is_left_alone() {
+fn what_changes_between_two_comparisons_is_left_alone() {
     for mode in [Mode::Busy, Mode::Thorough] {
         let mut compare = Compare::<u8>::begin(mode, 0);
         compare.leaves(1, some(), 0);

@@ -286,14 +286,14 @@ mod tests {
             goodbye: Some(Goodbye::Stop),
             news,
         };
-        let said = encode(ClusterId(u128::MAX), &record, &[]);
+        let message = encode(ClusterId(u128::MAX), &record, &[]);
         assert!(
-            said.len() + SWIM_PACKET_BYTES <= MEMBER_MESSAGE_BYTES_MAX,
+            message.len() + SWIM_PACKET_BYTES <= MEMBER_MESSAGE_BYTES_MAX,
             "{} bytes",
-            said.len()
+            message.len()
         );
         assert_eq!(
-            decode(ClusterId(u128::MAX), NodeId(1), &said),
+            decode(ClusterId(u128::MAX), NodeId(1), &message),
             Ok((record, &[][..]))
         );
     }

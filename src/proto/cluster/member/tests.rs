@@ -430,7 +430,7 @@ fn a_short_pause_is_slow_and_not_dead() {
 }
 
 #[test]
-fn a_restart_is_up_again_within_seconds_whether_it_said_goodbye_or_not() {
+fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
     let mut world = World::new(5, 11);
     world.until(20_000, World::all_up);
     for round in 0..40 {
@@ -460,7 +460,7 @@ fn a_restart_is_up_again_within_seconds_whether_it_said_goodbye_or_not() {
 }
 
 #[test]
-fn a_goodbye_is_told_apart_from_a_failure() {
+fn a_goodbye_is_distinguished_from_a_failure() {
     let mut world = World::new(3, 5);
     world.until(20_000, World::all_up);
     let reason = |world: &World| {
@@ -495,11 +495,11 @@ fn a_goodbye_is_told_apart_from_a_failure() {
     world.until(10_000, |world| world.all_see(3, Status::Suspect));
     world.until(10_000, |world| world.all_see(3, Status::Down));
     assert_eq!(reason(&world), Reason::NoAnswer);
-    assert!(reason(&world).in_words().contains("gave no answer"));
+    assert!(reason(&world).describe().contains("gave no answer"));
 }
 
 #[test]
-fn a_goodbye_is_heard_where_the_first_one_was_lost() {
+fn a_goodbye_arrives_although_the_first_one_was_lost() {
     let mut world = World::new(3, 91);
     world.until(20_000, World::all_up);
     world.cut = [(NodeId(3), NodeId(1))].into();
@@ -572,7 +572,7 @@ fn who_lost_all_members_finds_them_again() {
 }
 
 #[test]
-fn nobody_stays_suspected_for_ever_who_is_heard() {
+fn a_node_that_keeps_sending_does_not_stay_suspect() {
     for seed in 0..60 {
         let mut world = World::new(3, seed);
         world.until(20_000, World::all_up);

@@ -7,7 +7,7 @@ use foca::State;
 
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, News, Record};
-use ringfort_base::limits::{GONE_AFTER, HEARD_LATELY, UNHEARD_DOUBT};
+use ringfort_base::limits::{GONE_AFTER, RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
 use ringfort_base::time::millis;
 
 /// A node that has sent a message since it was marked down counts as sending for this long. It
@@ -37,7 +37,7 @@ pub enum Reason {
     /// The suspicion was not refuted.
     NoAnswer,
     /// No message from the peer has ever reached this node.
-    NeverHeard,
+    NoContact,
     Restarts,
     /// It announced a restart and did not come back.
     RestartedNot,
@@ -100,12 +100,12 @@ pub(super) struct ViewInputs<'a> {
 
 impl Reason {
     /// A phrase to follow the node's name.
-    pub fn in_words(self) -> &'static str {
+    pub fn describe(self) -> &'static str {
         match self {
             Self::Answers => "answers",
             Self::OneProbe => "did not answer one probe, neither directly nor through others",
             Self::NoAnswer => "gave no answer",
-            Self::NeverHeard => "was not heard since this node started",
+            Self::NoContact => "was not heard since this node started",
             Self::Restarts => "said that it restarts",
             Self::RestartedNot => "said that it restarts and has not come back",
             Self::Stops => "said that it stops",
@@ -116,9 +116,9 @@ impl Reason {
 }
 
 impl PeerState {
-    pub(super) fn unheard(now_ms: u64) -> Self {
+    pub(super) fn without_contact(now_ms: u64) -> Self {
         let status = Status::Down;
-        let reason = Reason::NeverHeard;
+        let reason = Reason::NoContact;
         let link = Link::Unknown;
         Self {
             status,
@@ -133,8 +133,8 @@ impl PeerState {
 
     /// Whether no message from the peer has arrived yet, and it may still be starting.
     pub fn is_awaited(&self, now_ms: u64) -> bool {
-        self.reason == Reason::NeverHeard
-            && now_ms.saturating_sub(self.since_ms) < millis(UNHEARD_DOUBT)
+        self.reason == Reason::NoContact
+            && now_ms.saturating_sub(self.since_ms) < millis(SILENCE_SUSPECT_AFTER)
     }
 
     /// Whether the peer's own messages still arrive. A machine that is gone has sent none since it
@@ -144,7 +144,7 @@ impl PeerState {
             return false;
         };
         let ago_ms = now_ms.saturating_sub(reported_ms);
-        ago_ms < millis(HEARD_LATELY)
+        ago_ms < millis(RECENT_CONTACT)
             || (reported_ms >= self.since_ms && ago_ms < millis(DOWN_BUT_SENDING_TIMEOUT))
     }
 
@@ -242,7 +242,7 @@ impl ViewInputs<'_> {
             (None, Some(State::Alive)) => (Status::Up, Reason::Answers),
             (None, Some(State::Suspect)) => (Status::Suspect, Reason::OneProbe),
             (None, Some(State::Down)) => (Status::Down, Reason::NoAnswer),
-            (None, None) => (Status::Down, Reason::NeverHeard),
+            (None, None) => (Status::Down, Reason::NoContact),
         }
     }
 }
@@ -255,11 +255,11 @@ mod tests {
     use crate::cluster::member::message::{Goodbye, News, Record};
     use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Status, ViewInputs};
     use ringfort_base::id::NodeId;
-    use ringfort_base::limits::{GONE_AFTER, UNHEARD_DOUBT};
+    use ringfort_base::limits::{GONE_AFTER, SILENCE_SUSPECT_AFTER};
     use ringfort_base::time::millis;
 
     #[test]
-    fn a_goodbye_is_true_of_the_life_that_said_it() {
+    fn a_goodbye_applies_only_to_the_incarnation_that_sent_it() {
         let record = Record {
             start: 4,
             seq: 2,
@@ -267,7 +267,7 @@ mod tests {
             news: News::default(),
         };
         let seen = |start, state, before: &PeerState| {
-            let heard = Some((
+            let contact = Some((
                 Id {
                     node: NodeId(2),
                     start,
@@ -276,15 +276,15 @@ mod tests {
                 state,
             ));
             ViewInputs {
-                swim_state: heard,
+                swim_state: contact,
                 record: Some((&record, 90)),
                 link: Link::Good,
                 now_ms: 100,
             }
             .after(before)
         };
-        let before = PeerState::unheard(50);
-        assert!(before.is_awaited(50) && !before.is_awaited(50 + millis(UNHEARD_DOUBT)));
+        let before = PeerState::without_contact(50);
+        assert!(before.is_awaited(50) && !before.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
         let gone = seen(4, State::Down, &before);
         assert!(!gone.is_awaited(100));
         assert_eq!(
@@ -301,30 +301,30 @@ mod tests {
     }
 
     #[test]
-    fn who_is_called_down_is_heard_as_long_as_it_goes_on_to_speak() {
+    fn a_node_that_is_declared_down_stays_in_contact_while_it_sends() {
         let down_at = 10_000;
-        let heard = |reported_ms, now_ms| {
+        let contact = |reported_ms, now_ms| {
             PeerState {
                 reported_ms,
-                ..PeerState::unheard(down_at)
+                ..PeerState::without_contact(down_at)
             }
             .is_sending(now_ms)
         };
-        assert!(!heard(None, down_at));
+        assert!(!contact(None, down_at));
         assert!(
-            !heard(Some(down_at - 3_000), down_at),
+            !contact(Some(down_at - 3_000), down_at),
             "it was silent before it was called down"
         );
         assert!(
-            heard(Some(down_at - 500), down_at),
+            contact(Some(down_at - 500), down_at),
             "it speaks, and does not answer"
         );
         assert!(
-            heard(Some(down_at + 1_000), down_at + 9_000),
+            contact(Some(down_at + 1_000), down_at + 9_000),
             "it knocks now and then"
         );
         assert!(
-            !heard(Some(down_at + 1_000), down_at + 31_000),
+            !contact(Some(down_at + 1_000), down_at + 31_000),
             "not any more"
         );
     }
@@ -335,7 +335,7 @@ mod tests {
         let away = |status, reported_ms| PeerState {
             status,
             reported_ms,
-            ..PeerState::unheard(5000)
+            ..PeerState::without_contact(5000)
         };
         let just_went = 5000 + 60_000;
         for (seen, now_ms, expected) in [

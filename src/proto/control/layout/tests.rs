@@ -236,7 +236,7 @@ fn with_manual_commits_everything_waits_for_the_operator() {
 }
 
 #[test]
-fn a_removal_says_what_would_be_lost_and_goes_on_only_where_that_is_accepted() {
+fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
     let mut state = begun();
     join(&mut state);
     let node = NodeId(1);
@@ -493,7 +493,7 @@ fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
 }
 
 #[test]
-fn of_two_orders_to_go_at_once_the_second_is_judged_again() {
+fn the_second_of_two_concurrent_leaves_is_checked_again() {
     let mut state = grown();
     let seen = Some(state.partings);
     let leave = |node: u64| Part::Leave { node: NodeId(node) };

@@ -13,13 +13,13 @@ use ringfort_base::id::{ClusterId, NodeId};
 
 pub(crate) fn begun() -> State {
     let mut state = State::default();
-    let birth = ClusterIdentity {
+    let cluster_identity = ClusterIdentity {
         cluster: ClusterId(1),
         node: NodeId(1),
         at_ms: 1,
         context_secret: [3; 32],
     };
-    assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
+    assert_eq!(state.apply(Command::Begin(cluster_identity)), Ok(Applied::Made));
     state
 }
 
@@ -80,7 +80,7 @@ fn a_cluster_begins_with_one_member_that_owns_everything() {
 }
 
 #[test]
-fn an_invite_lets_one_node_in_and_tells_it_its_id_again() {
+fn an_invite_admits_one_node_and_repeats_its_id() {
     let mut state = begun();
     assert_eq!(invite(&mut state, 1, 0), Ok(Applied::InviteAdded(1)));
     assert_eq!(
@@ -120,7 +120,7 @@ fn an_invite_lets_one_node_in_and_tells_it_its_id_again() {
 }
 
 #[test]
-fn whoever_is_not_let_in_is_told_one_thing() {
+fn every_refused_admission_gets_the_same_error() {
     let mut state = begun();
     invite(&mut state, 1, 0).unwrap();
     invite(&mut state, 2, 0).unwrap();
@@ -209,7 +209,7 @@ fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of
 }
 
 #[test]
-fn what_a_node_says_of_itself_is_checked() {
+fn an_announcement_is_validated() {
     let mut state = begun();
     invite(&mut state, 1, 0).unwrap();
     let bad = [
@@ -278,7 +278,7 @@ fn what_a_node_says_of_itself_is_checked() {
         Ok(Applied::Admitted(NodeId(2))),
         "no refusal used the invite up"
     );
-    let said = Announcement {
+    let message = Announcement {
         addresses: vec![],
         url: None,
         release: "1.3.0".into(),
@@ -289,19 +289,19 @@ fn what_a_node_says_of_itself_is_checked() {
         announcement,
     };
     assert_eq!(
-        change(&mut state, announce(2, said.clone())),
+        change(&mut state, announce(2, message.clone())),
         Ok(Applied::Changed)
     );
     assert_eq!(
-        change(&mut state, announce(2, said.clone())),
+        change(&mut state, announce(2, message.clone())),
         Ok(Applied::Unchanged)
     );
     std::assert_matches!(
-        change(&mut state, announce(1, said.clone())),
+        change(&mut state, announce(1, message.clone())),
         Err(Refused::Taken { .. })
     );
     std::assert_matches!(
-        change(&mut state, announce(7, said)),
+        change(&mut state, announce(7, message)),
         Err(Refused::Taken { .. } | Refused::NotFound { .. })
     );
 }
@@ -380,7 +380,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
 }
 
 #[test]
-fn letting_in_is_audited_as_access_and_a_report_is_not_told() {
+fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
     let mut state = begun();
     let by = || Attribution {
         name: "ann".into(),
@@ -393,7 +393,7 @@ fn letting_in_is_audited_as_access_and_a_report_is_not_told() {
         state
             .apply(Command::Ordered {
                 by: by(),
-                what: command.in_words(),
+                what: command.describe(),
                 command: Box::new(command),
             })
             .unwrap()
@@ -418,13 +418,13 @@ fn letting_in_is_audited_as_access_and_a_report_is_not_told() {
         adopted: 2,
         synced: vec![],
     });
-    let told: Vec<_> = state
+    let reported: Vec<_> = state
         .audit
         .entries()
         .map(|entry| entry.what.as_str())
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             "makes an invite for one machine, good until 1970-01-01T00:00:00.100Z",
             "lets machine `n4` in: zone z1, weight 100, at 10.0.0.4:7400",

@@ -32,7 +32,7 @@ const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl Preview {
     /// The audit text that records the preview.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         format!(
             "checks release {}: {} bytes, SHA-256 {}",
             self.release,

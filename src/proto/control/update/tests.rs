@@ -196,7 +196,7 @@ impl Site {
 }
 
 #[test]
-fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look() {
+fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_poll() {
     for draw in 1..rounds(11, 200) {
         let mut site = Site::of_three();
         assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made));
@@ -233,7 +233,7 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
 }
 
 #[test]
-fn the_first_failure_stops_all_until_somebody_says_otherwise() {
+fn the_first_failure_stops_all_until_an_operator_resumes() {
     for draw in 1..rounds(6, 50) {
         let mut site = Site::of_three();
         site.bad = Some((NodeId(2), "1.3.0"));

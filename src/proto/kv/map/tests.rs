@@ -113,7 +113,7 @@ impl Owner {
         fault
     }
 
-    fn hear(&mut self, other: &Self) -> &mut Self {
+    fn receive(&mut self, other: &Self) -> &mut Self {
         self.object = merge(&self.object, &other.object);
         self
     }
@@ -132,8 +132,8 @@ impl Owner {
 fn after_a_split(start: Value, one: Action, other: Action) -> Value {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
-    b.hear(a.patch(start)).now_ms += 1000;
-    a.does(one).hear(b.does(other)).shows()
+    b.receive(a.patch(start)).now_ms += 1000;
+    a.does(one).receive(b.does(other)).shows()
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn a_record_that_a_merge_took_past_its_limits_can_shrink() {
     let mut a = Owner::new(1);
     let mut b = Owner::new(2);
     a.patch(json!({ "n": { "add": i64::MAX }, "tags": { "put": (0..900).collect::<Vec<_>>() } }));
-    a.hear(b.patch(
+    a.receive(b.patch(
         json!({ "n": { "add": i64::MAX }, "tags": { "put": (900..1800).collect::<Vec<_>>() } }),
     ));
     assert!(a.text().starts_with(r#"{"n":18446744073709551614,"#));
@@ -464,7 +464,7 @@ fn applied_twice(json: &Value) -> [Owner; 2] {
 #[test]
 fn an_add_that_two_owners_applied_counts_once_for_ever() {
     let [mut a, b] = applied_twice(&json!({ "n": { "add": 5 } }));
-    assert_eq!(a.hear(&b).shows(), json!({ "n": 5 }));
+    assert_eq!(a.receive(&b).shows(), json!({ "n": 5 }));
 
     // The record forgets the key, and the same request is then a new one.
     a.object.ops.clear();
@@ -477,7 +477,7 @@ fn an_add_that_two_owners_applied_counts_once_for_ever() {
         ..again
     })
     .unwrap();
-    assert_eq!(a.hear(&b).shows(), json!({ "n": 11 }));
+    assert_eq!(a.receive(&b).shows(), json!({ "n": 11 }));
 }
 
 #[test]
@@ -488,7 +488,7 @@ fn the_other_copy_of_a_write_does_not_undo_a_later_one() {
     a.patch(
         json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }),
     );
-    let shown = b.hear(&a).shows();
+    let shown = b.receive(&a).shows();
     assert_eq!(
         (
             shown["n"].as_i64().unwrap_or(0),
@@ -538,7 +538,7 @@ fn stored_bytes_are_the_same_as_ever() {
 #[derive(Debug, Clone)]
 enum Step {
     Write(usize, Action),
-    Hear(usize, usize),
+    Receive(usize, usize),
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -564,7 +564,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     ];
     let step = prop_oneof![
         3 => (0..3_usize, action).prop_map(|(at, action)| Step::Write(at, action)),
-        1 => (0..3_usize, 0..3_usize).prop_map(|(at, from)| Step::Hear(at, from)),
+        1 => (0..3_usize, 0..3_usize).prop_map(|(at, from)| Step::Receive(at, from)),
     ];
     prop::collection::vec(step, 0..40)
 }
@@ -582,9 +582,9 @@ fn play(steps: Vec<Step>) -> [Owner; 3] {
                 };
                 let _may_not_fit = owners[at].apply(&update);
             }
-            Step::Hear(at, from) => {
+            Step::Receive(at, from) => {
                 let from = owners[from].clone();
-                owners[at].hear(&from);
+                owners[at].receive(&from);
             }
         }
     }
@@ -613,7 +613,7 @@ let all = merge(&a, &merge(&b, &c));
     #[test]
     fn a_write_acts_on_what_the_record_shows(steps in steps(), more in steps()) {
         let [mut a, b, c] = play(steps);
-        a.hear(&b).hear(&c);
+        a.receive(&b).receive(&c);
         for step in more {
             let Step::Write(_, Action::Patch(patch)) = step else { continue };
             let expected = patch_plain(body_of(&a.object, a.now_ms), &patch).map(|json| json.unwrap_or("{}".to_owned()));

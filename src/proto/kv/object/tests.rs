@@ -150,7 +150,7 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
 }
 
 #[test]
-fn the_last_writer_wins_whatever_the_clock_says() {
+fn the_last_writer_wins_whatever_the_clock_shows() {
     let (one, _) = applied(
         None,
         &put(Kind::Lww, "a", 1),

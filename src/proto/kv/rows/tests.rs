@@ -65,7 +65,7 @@ fn both() -> BTreeMap<NodeId, Partitions> {
 }
 
 /// Everything that a merging says, live, while nobody has to be asked.
-fn said(merging: &mut RowMerger) -> (Vec<(String, u64)>, Step) {
+fn emitted(merging: &mut RowMerger) -> (Vec<(String, u64)>, Step) {
     let mut keys = Vec::new();
     loop {
         match merging.step() {
@@ -95,7 +95,7 @@ fn merged(
             .collect();
         merging.take(node, rows, false).unwrap();
     }
-    let (keys, end) = said(&mut merging);
+    let (keys, end) = emitted(&mut merging);
     assert_eq!(end, Step::End);
     keys
 }
@@ -107,7 +107,7 @@ fn named(rows: &[(&str, u64)]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn what_one_owner_missed_the_other_tells_and_each_key_comes_once() {
+fn one_owner_returns_what_the_other_missed_and_each_key_comes_once() {
     for kind in [Kind::Siblings, Kind::Lww] {
         let one = after_write(1, 10);
         let two = after_write(2, 20);
@@ -185,7 +185,7 @@ fn a_key_waits_until_everybody_is_past_it() {
         .unwrap();
     merging.take(B, vec![of("a", 4, 0)], true).unwrap();
     assert_eq!(
-        said(&mut merging),
+        emitted(&mut merging),
         (Vec::new(), Step::NeedsRows),
         "B may know that `b` was deleted"
     );
@@ -195,9 +195,9 @@ fn a_key_waits_until_everybody_is_past_it() {
         .collect();
     assert_eq!(wanted, [(B, b"a".to_vec())]);
     merging.take(B, vec![of("b", 5, 0)], true).unwrap();
-    assert_eq!(said(&mut merging), (Vec::new(), Step::NeedsRows));
+    assert_eq!(emitted(&mut merging), (Vec::new(), Step::NeedsRows));
     merging.take(B, Vec::new(), false).unwrap();
-    assert_eq!(said(&mut merging), (named(&[("c", 3)]), Step::End));
+    assert_eq!(emitted(&mut merging), (named(&[("c", 3)]), Step::End));
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn of_three_owners_one_beside_this_node_is_asked_for_everything() {
 }
 
 #[test]
-fn what_a_node_cannot_tell_another_one_does_and_only_that() {
+fn another_node_returns_exactly_what_one_node_cannot() {
     let lost = Partitions::from_iter([PartitionId(0), PartitionId(255)]);
     let asked = plan(
         &rules(&[A, B, C], 2),
@@ -309,7 +309,7 @@ fn with_too_few_owners_of_one_partition_there_is_no_list() {
 }
 
 #[test]
-fn a_row_tells_as_much_as_was_asked_for_and_its_weight_is_enough() {
+fn a_row_has_the_requested_detail_and_its_weight_is_enough() {
     let mut object = after_write(u64::MAX, 300);
     for more in 1..40 {
         let mut sibling = object.siblings[0].clone();

@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_lost_to_a_rival_is_refused_although_the_proposal_that_said_so_was_defeated() {
+    fn a_write_that_lost_to_a_rival_is_refused_although_the_deciding_proposal_was_defeated() {
         let empty = Arc::new(Cell::of(None).into_object());
         let defeat = || Input::Rejected(Stamp(0));
         let mut first_owner = Proposer::default();

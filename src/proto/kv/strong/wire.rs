@@ -10,7 +10,7 @@ use crate::message::WireKey;
 use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct StrongRequest {
     pub key: WireKey,
     pub epoch: u64,
     /// The sender's purge floor when the proposal began.
@@ -21,7 +21,7 @@ pub struct Question {
 /// `known` is a ballot whose state the sender holds, so that the answer need not carry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    Look {
+    Read {
         known: Option<Ballot>,
     },
     Prepare {
@@ -35,7 +35,7 @@ pub enum Step {
 pub enum Answer {
     /// The durable cell; after [`Step::Prepare`] with the promise.
     Holds(Option<Box<Object>>),
-    /// The owner's cell has the state of `known`. After [`Step::Look`] it has also promised nothing
+    /// The owner's cell has the state of `known`. After [`Step::Read`] it has also promised nothing
     /// since.
     HoldsKnown,
     Accepted,
@@ -55,7 +55,7 @@ pub struct Decided {
     pub was_crowded: bool,
 }
 
-impl Question {
+impl StrongRequest {
     pub fn approx_size(&self) -> usize {
         let proposal = if let Step::Accept(proposal) = &self.step {
             proposal.approx_size()
@@ -187,7 +187,7 @@ mod tests {
         );
 
         let steps = [
-            Step::Look { known: None },
+            Step::Read { known: None },
             Step::Prepare {
                 ballot,
                 known: Some(ballot),
@@ -211,14 +211,14 @@ mod tests {
             accepted_by: vec![NodeId(1)],
             was_crowded: true,
         };
-        let questions = steps.map(|step| Question {
+        let requests = steps.map(|step| StrongRequest {
             key: WireKey::from(&key),
             epoch: 1,
             floor: 2,
             step,
         });
         assert_eq!(
-            codec::hex(&postcard::to_vec(&(questions, answers, request, decided)).unwrap()),
+            codec::hex(&postcard::to_vec(&(requests, answers, request, decided)).unwrap()),
             "062b000000056b01020000062b000000056b010201040102030104010203062b000000056b010202000000000000010203040405010100017401760001010601040102030101020304000101020304010101"
         );
     }

@@ -238,7 +238,7 @@ fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
 }
 
 #[test]
-fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_and_says_why() {
+fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_with_its_reason() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();

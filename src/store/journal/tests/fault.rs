@@ -37,21 +37,21 @@ struct Notes(Arc<Mutex<Notifications>>);
 
 impl Follower for Notes {
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, _: Position) {
-        let mut told = self.0.lock();
-        told.committed
+        let mut notifications = self.0.lock();
+        notifications.committed
             .extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(
-            told.committed.len() + told.refused.len(),
+            notifications.committed.len() + notifications.refused.len(),
             usize::try_from(last).unwrap()
         );
     }
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
-        let mut told = self.0.lock();
-        told.refused
+        let mut notifications = self.0.lock();
+        notifications.refused
             .extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(
-            told.committed.len() + told.refused.len(),
+            notifications.committed.len() + notifications.refused.len(),
             usize::try_from(last).unwrap()
         );
     }
@@ -61,7 +61,7 @@ impl Follower for Notes {
 struct Rig {
     disk: MemoryDisk,
     journal: Journal<MemoryDisk>,
-    told: Arc<Mutex<Notifications>>,
+    notifications: Arc<Mutex<Notifications>>,
     poisoned: Arc<AtomicUsize>,
 }
 
@@ -70,17 +70,17 @@ impl Rig {
         let disk = MemoryDisk::default();
         let log = open(&disk, sizes).unwrap().log;
         disk.plan(faults);
-        let told = Arc::<Mutex<Notifications>>::default();
+        let notifications = Arc::<Mutex<Notifications>>::default();
         let poisoned = Arc::<AtomicUsize>::default();
         let count = Arc::clone(&poisoned);
         let on_poison = Box::new(move |_: &_| {
             count.fetch_add(1, Ordering::SeqCst);
         });
-        let journal = Journal::spawn("test", log, Notes(Arc::clone(&told)), on_poison).unwrap();
+        let journal = Journal::spawn("test", log, Notes(Arc::clone(&notifications)), on_poison).unwrap();
         Self {
             disk,
             journal,
-            told,
+            notifications,
             poisoned,
         }
     }
@@ -144,7 +144,7 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
         assert!(failed);
         assert_eq!(rig.poisoned(), 1, "sync {sync}");
         assert_eq!(rig.submit(b"late").unwrap_err(), NotSubmitted::Closed);
-        assert_eq!(rig.told.lock().committed, acked);
+        assert_eq!(rig.notifications.lock().committed, acked);
         assert_holds(&records_on(rig.disk.platter().after_cut()), &acked);
 
         // The machine stays up: the cache shows what the disk never got. What a start replays must
@@ -165,7 +165,7 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
 }
 
 #[test]
-fn what_waits_when_the_journal_is_poisoned_is_told_so() {
+fn pending_writes_fail_when_the_journal_is_poisoned() {
     let sizes = Sizes {
         first_segment: 8 << 20,
         segment: 8 << 20,
@@ -248,11 +248,11 @@ fn a_full_disk_refuses_until_there_is_room_again() {
             "round {round}: there is room again"
         );
         acked.push(record);
-        let told = rig.told.lock();
-        assert_eq!(told.committed, acked);
+        let notifications = rig.notifications.lock();
+        assert_eq!(notifications.committed, acked);
         assert!(
-            told.refused.len() >= refused
-                && told.refused.iter().all(|record| !acked.contains(record))
+            notifications.refused.len() >= refused
+                && notifications.refused.iter().all(|record| !acked.contains(record))
         );
     }
     rig.journal.close();
@@ -506,7 +506,7 @@ fn a_mark_that_hangs_is_timed_like_a_write() {
     let rig = Rig::new(SIZES, Faults::default());
     let stats = rig.journal.stats();
     // The writer waits for its follower, so the disk freezes between the group and its mark.
-    let follower = rig.told.lock();
+    let follower = rig.notifications.lock();
     let ack = rig.submit(b"record").unwrap();
     assert!(comes_true(&|| stats.groups.load(Ordering::Relaxed) == 1));
     let frozen = rig.disk.freeze();
@@ -661,7 +661,7 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
         let writers = (1..=WRITERS).map(|seed| {
             scope.spawn({
                 let rig = &rig;
-                move || write_and_look(rig, XorShift(seed), EACH)
+                move || write_and_read(rig, XorShift(seed), EACH)
             })
         });
         let writers: Vec<_> = writers.collect();
@@ -672,7 +672,7 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     });
     rig.journal.close();
     let mut found = records_on(rig.disk.platter().after_cut());
-    assert_eq!(rig.told.lock().committed, found);
+    assert_eq!(rig.notifications.lock().committed, found);
     found.sort();
     acked.sort();
     assert_eq!(found, acked);
@@ -687,7 +687,7 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
     );
 }
 
-fn write_and_look(rig: &Rig, mut random: XorShift, count: usize) -> Records {
+fn write_and_read(rig: &Rig, mut random: XorShift, count: usize) -> Records {
     let records: Records = (0..count).map(|_| random.bytes(32)).collect();
     for record in &records {
         assert_eq!(rig.write(record), Some(Ok(())));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::disk::Disk;
 use crate::journal::tests::memory_disk::{MemoryDisk, Platter};
-use crate::journal::tests::{Records, XorShift, birth, commit, open};
+use crate::journal::tests::{Records, XorShift, journal_identity, commit, open};
 use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
 use ringfort_test_deps::rounds;
 
@@ -83,14 +83,14 @@ impl Built {
         let mut bytes = disk.bytes(name);
         bytes[offset] ^= mask;
         disk.put(name, bytes.clone());
-        let verdict = self.judge(&disk);
+        let verdict = self.check_recovery(&disk);
         if verdict == Verdict::Refused {
             assert_eq!(disk.bytes(name), bytes, "a refusal changes nothing");
         }
         verdict
     }
 
-    fn judge(&self, disk: &MemoryDisk) -> Verdict {
+    fn check_recovery(&self, disk: &MemoryDisk) -> Verdict {
         let opened = match open(disk, SIZES) {
             Ok(opened) => opened,
             Err(JournalError::Corrupt { .. }) => return Verdict::Refused,
@@ -230,13 +230,13 @@ fn a_segment_that_is_missing_or_short_is_refused() {
         let name = format::segment_name(number);
         let disk = built.disk();
         disk.remove(&name).unwrap();
-        assert_eq!(built.judge(&disk), Verdict::Refused, "{name} removed");
+        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{name} removed");
         let whole = built.disk().bytes(&name);
         for len in [0, 10, 64, 1000, whole.len() - 1] {
             let disk = built.disk();
             disk.put(&name, whole[..len].to_vec());
             assert_eq!(
-                built.judge(&disk),
+                built.check_recovery(&disk),
                 Verdict::Refused,
                 "{name} with {len} bytes"
             );
@@ -252,7 +252,7 @@ fn a_short_spare_segment_is_made_again() {
         let disk = built.disk();
         let bytes = disk.bytes(&name)[..len].to_vec();
         disk.put(&name, bytes);
-        assert_eq!(built.judge(&disk), Verdict::Reported, "{len} bytes");
+        assert_eq!(built.check_recovery(&disk), Verdict::Reported, "{len} bytes");
     }
 }
 
@@ -261,12 +261,12 @@ fn a_superblock_that_is_missing_or_short_is_refused() {
     let built = Built::new(true);
     let disk = built.disk();
     disk.remove(superblock::NAME).unwrap();
-    assert_eq!(built.judge(&disk), Verdict::Refused);
+    assert_eq!(built.check_recovery(&disk), Verdict::Refused);
     for len in [0, 100, 4096, 8191] {
         let disk = built.disk();
         let bytes = disk.bytes(superblock::NAME)[..len].to_vec();
         disk.put(superblock::NAME, bytes);
-        assert_eq!(built.judge(&disk), Verdict::Refused, "{len} bytes");
+        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{len} bytes");
     }
 }
 
@@ -281,7 +281,7 @@ fn exchanged_segments_are_refused() {
         let second = disk.bytes(&other);
         disk.put(&one, second);
         disk.put(&other, first);
-        assert_eq!(built.judge(&disk), Verdict::Refused, "{one} and {other}");
+        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{one} and {other}");
     }
 }
 
@@ -292,7 +292,7 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
     let (mut log, _) = recovery::open(
         Arc::new(other.clone()),
         SIZES,
-        Some(birth(0x07e4)),
+        Some(journal_identity(0x07e4)),
         &mut |_, _| Ok(()),
     )
     .unwrap();
@@ -306,7 +306,7 @@ fn a_segment_or_superblock_of_another_journal_is_refused() {
     ] {
         let disk = built.disk();
         disk.put(&name, other.bytes(&name));
-        assert_eq!(built.judge(&disk), Verdict::Refused, "{name}");
+        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{name}");
     }
 }
 
@@ -332,7 +332,7 @@ fn salvage_reads_all_but_the_damaged_group_and_names_it() {
         .unwrap();
     bytes[at] ^= 1;
     disk.put(&name, bytes);
-    assert_eq!(built.judge(&disk), Verdict::Refused);
+    assert_eq!(built.check_recovery(&disk), Verdict::Refused);
 
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
     let number = u64::try_from(bad).unwrap() + 1;

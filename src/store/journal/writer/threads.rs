@@ -22,7 +22,7 @@ use crate::journal::log::{Fill, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
 use ringfort_base::limits::GROUP_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_observe::alarm::judge::sync_bucket;
+use ringfort_observe::alarm::detect::sync_bucket;
 
 /// How long a group waits for the writers of the previous group to submit again. Measured: with 20
 /// or more records in a group, the sync costs less per write than the request itself.

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn what_a_node_says_of_itself_reaches_everybody() {
+fn a_report_reaches_every_node() {
     let mut world = World::new(5, 61);
     world.until(20_000, World::all_up);
     let disk = DiskNews {
@@ -48,11 +48,11 @@ fn what_a_node_says_of_itself_reaches_everybody() {
         handoff,
         ..digests_and_clock
     };
-    let told_ms = world.now;
+    let report_left_ms = world.now;
     world.on(NodeId(4), |member, now| {
         member.set_report(news.clone(), now)
     });
-    let told = |news: News| {
+    let reported = |news: News| {
         move |world: &World| {
             let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
             // A peer lets the clock run on when a later record repeats its report.
@@ -75,7 +75,7 @@ fn what_a_node_says_of_itself_reaches_everybody() {
             })
         }
     };
-    world.until(100, told(news.clone()));
+    world.until(100, reported(news.clone()));
     // What nobody acts on goes with what is sent anyway.
     let sent = world.sent;
     let later = News {
@@ -85,14 +85,14 @@ fn what_a_node_says_of_itself_reaches_everybody() {
     world.on(NodeId(4), |member, now| {
         member.set_report(
             News {
-                wall_ms: wall_ms + now - told_ms,
+                wall_ms: wall_ms + now - report_left_ms,
                 ..later.clone()
             },
             now,
         )
     });
     assert_eq!(world.sent, sent);
-    world.until(10_000, told(later));
+    world.until(10_000, reported(later));
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn nothing_anywhere_is_an_answer_too() {
 }
 
 #[test]
-fn a_value_that_only_one_owner_has_is_written_back_before_it_is_told() {
+fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
     let mut read = usual();
     let value = value(2);
     let _asked = effects(&mut read);
@@ -153,7 +153,7 @@ fn concurrent_values_are_merged_and_settled_together() {
 }
 
 #[test]
-fn while_owners_change_a_value_is_told_only_when_the_next_list_has_it_too() {
+fn while_owners_change_a_value_is_returned_only_when_the_next_list_has_it_too() {
     let value = value(1);
     let mut read = begun(rule(1..=3, 2), vec![rule(1..=3, 2), rule(4..=6, 2)]);
     let _asked = effects(&mut read);
@@ -188,7 +188,7 @@ fn a_slow_owner_is_hedged_and_one_that_is_not_there_makes_room() {
 }
 
 #[test]
-fn too_few_owners_and_a_value_that_cannot_be_settled_are_said_honestly() {
+fn too_few_owners_and_a_value_that_cannot_be_settled_are_reported() {
     let mut read = usual();
     let _asked = effects(&mut read);
     read.handle(NodeId(1), Input::Refused, 1);
@@ -220,7 +220,7 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_said_honestly() {
 }
 
 #[test]
-fn a_read_of_an_older_epoch_begins_again_and_says_nothing() {
+fn a_read_of_an_older_epoch_restarts_without_a_result() {
     let mut read = usual();
     let _asked = effects(&mut read);
     read.handle(NodeId(1), object(&value(1)), 1);

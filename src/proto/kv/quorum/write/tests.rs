@@ -86,7 +86,7 @@ fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
 }
 
 #[test]
-fn an_owner_that_says_nothing_gets_a_hint_and_no_part_in_the_count() {
+fn a_silent_owner_gets_a_hint_and_does_not_count() {
     let mut write = begun(vec![rule(1..=3, 2)], None);
     let _asked = effects(&mut write);
     write.handle(NodeId(1), HELD, 1);
@@ -226,7 +226,7 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
 }
 
 #[test]
-fn who_was_ahead_before_there_were_enough_is_told_later() {
+fn an_owner_that_was_ahead_before_the_quorum_is_reported_later() {
     let mut write = begun(vec![rule(1..=3, 2)], None);
     let _asked = effects(&mut write);
     write.handle(NodeId(3), Input::Stale, 1);
@@ -261,7 +261,7 @@ fn who_was_ahead_before_there_were_enough_is_told_later() {
 }
 
 #[test]
-fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_anybody_is_told() {
+fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_the_ack() {
     let low = (Stamp(5), dot(1, 1));
     let high = (Stamp(9), dot(2, 4));
     let mut write = begun(vec![rule(1..=3, 2)], Some(low));

@@ -1,5 +1,5 @@
 //! Sends diagnostic requests to one node or to all, and names those that do not respond. The
-//! response to a [`Question`] is JSON.
+//! response to a [`DiagnosisQuery`] is JSON.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::{
-    DevicesRequest, DiagnosisRequest, DiagnosisResponse, Question,
+    DevicesRequest, DiagnosisRequest, DiagnosisResponse, DiagnosisQuery,
 };
 
 /// The timeout for a response from memory. It is short, because a console page waits for it.
@@ -36,7 +36,7 @@ pub struct Unanswered {
     pub why: String,
 }
 
-/// Encodes a document as the response to a [`Question`].
+/// Encodes a document as the response to a [`DiagnosisQuery`].
 pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
     serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| {
         DiagnosisResponse::Json(Blob(json.into()))
@@ -44,14 +44,14 @@ pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
 }
 
 /// Whether only a peer whose release has format level four can decode this request.
-fn needs_level_four(question: &Question) -> bool {
+fn needs_level_four(query: &DiagnosisQuery) -> bool {
     matches!(
-        question,
-        Question::BackupChunk { .. }
-            | Question::FormResult { .. }
-            | Question::PlannedPackage(_)
-            | Question::CrashesSince(_)
-            | Question::Devices(DevicesRequest::Forget { .. })
+        query,
+        DiagnosisQuery::BackupChunk { .. }
+            | DiagnosisQuery::FormResult { .. }
+            | DiagnosisQuery::PlannedPackage(_)
+            | DiagnosisQuery::CrashesSince(_)
+            | DiagnosisQuery::Devices(DevicesRequest::Forget { .. })
     )
 }
 
@@ -113,7 +113,7 @@ impl Cluster {
     /// this node's `own`, and the machines that gave none.
     pub async fn ask_all<T: DeserializeOwned>(
         self: &Arc<Self>,
-        question: Question,
+        query: DiagnosisQuery,
         within: Duration,
         own: impl Future<Output = T>,
     ) -> (Vec<T>, Vec<Unanswered>) {
@@ -126,7 +126,7 @@ impl Cluster {
         let requests = join_all(
             others
                 .iter()
-                .map(|(node, _)| self.ask_json(*node, question.clone(), within)),
+                .map(|(node, _)| self.ask_json(*node, query.clone(), within)),
         );
         let (own, replies) = future::join(own, requests).await;
 
@@ -149,7 +149,7 @@ impl Cluster {
     pub async fn ask_json(
         self: &Arc<Self>,
         node: NodeId,
-        question: Question,
+        query: DiagnosisQuery,
         within: Duration,
     ) -> Result<Blob, String> {
         let release = self
@@ -162,12 +162,12 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        if needs_level_four(&question) && Level::of(&release) < Level::FOUR {
+        if needs_level_four(&query) && Level::of(&release) < Level::FOUR {
             return Err(format!("it still runs release {release}"));
         }
 
         match self
-            .diagnose(node, &DiagnosisRequest::Ask(question), within)
+            .diagnose(node, &DiagnosisRequest::Ask(query), within)
             .await
         {
             Ok(DiagnosisResponse::Json(json)) => Ok(json),
