@@ -193,14 +193,15 @@ impl Devices {
             private(id)
         );
         self.control.require_level(caller, Level::FOUR).await?;
+        require_all(&self.last_seen.forget(fleet, id).await?)?;
+
         self.control
             .record_audit(
                 caller,
                 AuditAction::DeleteData.on(ResourceKind::Fleet, fleet),
                 text,
             )
-            .await?;
-        require_all(&self.last_seen.forget(fleet, id).await?)
+            .await
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
@@ -415,7 +416,7 @@ fn require_all(unanswered: &[Unanswered]) -> Result<(), NodeError> {
     let machine = format!("machine `{}`", silent.machine);
     Err(NodeError::PeerUnavailable {
         machine,
-        why: "it may list the device too",
+        why: "it may list the device too; it must be up and have free disk space",
     })
 }
 

@@ -440,7 +440,9 @@ impl SingleNodeRepair {
         };
 
         let change = format!("the change that {}", command.describe_at(old));
-        if let Err(refused) = raised.and_then(|()| new.apply(Command::clone(command))) {
+        // A condition may refer to a lost change, and would then drop every later edit too.
+        let unconditional = Command::clone(command).unconditional();
+        if let Err(refused) = raised.and_then(|()| new.apply(unconditional)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
             let is_by_operator =

@@ -25,7 +25,7 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{
-    DeviceSearch, DevicesRequest, DiagnosisResponse, DiagnosisQuery,
+    DeviceSearch, DevicesRequest, DiagnosisQuery, DiagnosisResponse,
 };
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
@@ -227,9 +227,14 @@ impl LastSeen {
 
         worker::block(doing, move || {
             let mut removals = this.removals.lock();
-            removals
-                .add(&fleet, &id)
-                .map_err(|source| NodeError::Io { doing, source })?;
+            match removals.add(&fleet, &id) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    return Err(NodeError::NoSpace);
+                }
+                Err(source) => return Err(NodeError::Io { doing, source }),
+            }
+
             this.table.lock().remove(&fleet, &id);
             this.has_changed.store(true, Ordering::Relaxed);
             Ok(())

@@ -119,10 +119,16 @@ impl Command {
                 name,
                 buckets,
                 definition,
+                authorization,
                 ..
             }) => {
                 let (subject, old, new) = compare_sink(state, name, buckets, definition)?;
-                (subject + " and its authorization", old, new)
+                let note = if authorization.is_some() {
+                    " and its authorization"
+                } else {
+                    ""
+                };
+                (subject + note, old, new)
             }
             Self::Cluster(Change::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;

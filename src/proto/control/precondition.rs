@@ -29,6 +29,20 @@ impl Command {
             None => self,
         }
     }
+
+    /// This command without its condition, for a state that lacks earlier changes.
+    #[must_use]
+    pub fn unconditional(mut self) -> Self {
+        if let Self::Audited { command, .. } = &mut self {
+            **command = Self::clone(command).unconditional();
+        }
+
+        if let Self::IfUnchanged { command, .. } = self {
+            *command
+        } else {
+            self
+        }
+    }
 }
 
 impl State {
@@ -92,10 +106,8 @@ impl State {
             Command::App(AppCommand::SetServer { name, .. }) => {
                 digest(&sections.app.servers.get(name))
             }
-            Command::Set(changes) => {
-                let values = changes.keys().map(|key| sections.settings.get(key));
-                digest(&Vec::from_iter(values))
-            }
+            // Settings depend on each other, as a relay and its password do.
+            Command::Set(_) => digest(&sections.settings),
             _ => return None,
         })
     }
@@ -109,6 +121,8 @@ fn digest(value: &impl Serialize) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use crate::access::audit::record::AuditRecord;
+    use crate::access::audit::{Attribution, Via};
     use crate::control::format::Level;
     use crate::control::rejection::Reason;
     use crate::control::secret::Secret;
@@ -147,14 +161,22 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_another_value_is_no_conflict() {
-        let base = state();
-        let mut state = base.clone();
-        state.apply(set("a", "1")).unwrap();
+    fn an_edit_applies_without_its_condition_after_an_earlier_one_was_lost() {
+        let mut base = state();
+        base.apply(set("a", "lost")).unwrap();
+        let by = Attribution {
+            name: "ops".into(),
+            via: Via::Local,
+            from: None,
+            at_ms: 1,
+        };
+        let edit = set("a", "2").if_unchanged_since(&base).with_audit(
+            by,
+            "edits".into(),
+            AuditRecord::default(),
+        );
 
-        let applied = state.apply(set("b", "2").if_unchanged_since(&base));
-
-        assert_eq!(applied, Ok(Applied::Changed));
+        assert_eq!(state().apply(edit.unconditional()), Ok(Applied::Changed));
     }
 
     #[test]
@@ -166,7 +188,7 @@ mod tests {
 
         assert_eq!(
             codec::hex(&command.to_bytes()),
-            "2dcafb9b98a5a7cee04f1e010161010132"
+            "2dc1f584bda6b2f8c9e3011e010161010132"
         );
     }
 }
