@@ -10,7 +10,7 @@ use crate::call::{CallError, Role, Work};
 use crate::host::Host;
 use crate::package::Package;
 use crate::source::WITHHELD;
-use ringfort_features::app_jobs::{AppJobs, Job, JobError};
+use ringfort_features::app_jobs::{AppJobs, AppJob, JobError};
 use ringfort_proto::app::export_of;
 use ringfort_runtime::worker;
 
@@ -36,7 +36,7 @@ impl From<CallError> for JobError {
 }
 
 impl AppJobs for Host {
-    fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>> {
+    fn run_job<'j>(&'j self, job: AppJob<'j>) -> BoxFuture<'j, Result<String, JobError>> {
         Box::pin(async move {
             self.wait_until_running().await?;
             let current = self.current.borrow().clone();
@@ -84,7 +84,7 @@ impl AppJobs for Host {
 
 /// The export to run for a job. The running manifest takes precedence over the job's definition,
 /// because a rollback leaves the newer version's task and sink definitions in place.
-fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
+fn export_for(package: &Package, job: &AppJob<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_named = |export: &&str| *export == job.export;
     let (declared, named) = match job.lease {

@@ -462,7 +462,7 @@ impl Subsystem for Host {
                 "Remove that cause; it tries again by itself.",
             );
             return vec![Finding {
-                doubt_ms: ALARM_GRACE_MS,
+                raise_delay_ms: ALARM_GRACE_MS,
                 ..finding
             }];
         }
@@ -534,7 +534,7 @@ impl Subsystem for Host {
                 format!("The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs.");
             let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
                          a bundle to the vendor, or roll the app back.";
-            Finding { doubt_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
+            Finding { raise_delay_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
                 .about([ResourceKind::Export.named(export)])
         }))
     }

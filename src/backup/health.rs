@@ -66,7 +66,7 @@ impl Backups {
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand. If \
             the site is backed up in another way, set `backup_dir` to `off`.";
         Some(Finding {
-            doubt_ms: MISSING_DOUBT_MS,
+            raise_delay_ms: MISSING_DOUBT_MS,
             ..Finding::new(Code::BackupMissing, Subject::Cluster, cause, remedy)
         })
     }

@@ -29,7 +29,7 @@ use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
-    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge, machine_prefix,
+    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, detect, machine_prefix,
 };
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
@@ -614,7 +614,7 @@ impl Alarms {
             progress.partitions
         };
 
-        let stalled_ms = self.handoff_stall.lock().look(
+        let stalled_ms = self.handoff_stall.lock().observe(
             partitions_left,
             progress.bytes,
             SteadyTime::now().as_millis(),
@@ -838,7 +838,7 @@ fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
     let to_do = "Correct the clock, and use NTP to keep it correct.";
     // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
     Finding {
-        doubt_ms: millis(CLOCK_SKEW_GRACE),
+        raise_delay_ms: millis(CLOCK_SKEW_GRACE),
         ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
     }
 }

@@ -19,7 +19,7 @@ use crate::history::{HistoryFile, Stored};
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
 use ringfort_features::sinks::SinkService;
-use ringfort_observe::availability::{Record, Since, Span, Summary};
+use ringfort_observe::availability::{Record, SinceLastCheck, Span, Summary};
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::dates;
@@ -144,12 +144,12 @@ impl Availability {
             });
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching {
-                Since::Watching
+                SinceLastCheck::Watching
             } else {
-                Since::Away
+                SinceLastCheck::Away
             };
             let is_new =
-                !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);
+                !dates::is_too_early(now_ms) && self.record.lock().observe(now_ms, since, cause);
 
             if self.stopping.has_begun() {
                 return self.record.save().await;

@@ -484,7 +484,7 @@ impl CrashReports {
         let found = worker::block("looking through crash reports", move || {
             let _permit = permit;
             let found = crashes.find(
-                &|report| filter.fits(report),
+                &|report| filter.matches(report),
                 Some(time::mono() + CRASH_SEARCH_BUDGET),
             );
             found.map_err(|source| NodeError::Io {

@@ -392,7 +392,7 @@ fn directory_bytes(dir: &Path) -> u64 {
 
 /// Returns the tasks, busiest first, and the period that their `busy_percent` covers.
 fn task_views() -> (Vec<TaskView>, Duration) {
-    let all_stats = tasks::look();
+    let all_stats = tasks::snapshot();
     let before = tasks::window();
 
     let now = time::mono();

@@ -341,7 +341,7 @@ impl Logs {
             self.0
                 .last_stamp
                 .try_update(Ordering::AcqRel, Ordering::Acquire, |last| {
-                    let merged = Stamp(last).hear(stamp, wall_ms);
+                    let merged = Stamp(last).receive(stamp, wall_ms);
                     (merged.0 != last).then_some(merged.0)
                 });
     }
@@ -707,7 +707,7 @@ impl Appender {
     /// Stores the supervisor's lines, which it has already shown itself. Each gets a fresh stamp to
     /// keep the log ordered, and its original time as `said_at`.
     fn copy_supervisor_log(&mut self) {
-        let lines = supervisor_log::hear(self.supervisor_bytes);
+        let lines = supervisor_log::read_from(self.supervisor_bytes);
         self.supervisor_bytes += lines.len() as u64;
 
         for mut record in lines.split(|byte| *byte == b'\n').filter_map(Record::parse) {

@@ -396,7 +396,7 @@ impl Mailer {
         );
 
         let keys: Vec<Key> = new.iter().map(Alarm::key).collect();
-        let new = self.alarms.merged(new);
+        let new = self.alarms.merge_shared_alarms(new);
         let Some(first) = new.first() else {
             return Ok(());
         };

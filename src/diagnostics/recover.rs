@@ -139,7 +139,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, 
         &survivor,
         &responses,
         &lost,
-        &holders::heard(data),
+        &holders::last_log_times(data),
     );
     if !accept_loss {
         return Ok(RecoveryOutcome::Surveyed(survey));

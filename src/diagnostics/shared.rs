@@ -13,7 +13,7 @@ use ringfort_base::sort;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::shared;
-use ringfort_observe::shared::{Held, Id, Kind, PIECES};
+use ringfort_observe::shared::{PieceSize, Id, Kind, PIECES};
 use ringfort_proto::cluster::member::view::Link;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::Runtime;
@@ -101,7 +101,7 @@ impl SharedState {
         );
         sort::by_key(&mut pieces, |piece| piece.kind);
 
-        let control_sizes: BTreeMap<Id, Held> = shared::held(&state).into_iter().collect();
+        let control_sizes: BTreeMap<Id, PieceSize> = shared::piece_sizes(&state).into_iter().collect();
         let piece_view = |piece: &shared::Piece| {
             let (entries, bytes) = match control_sizes.get(&piece.id) {
                 Some(held) => (Some(held.entries), Some(held.bytes)),
@@ -158,7 +158,7 @@ impl SharedState {
             ),
             Id::Hints => entries(self.cluster.hints.loaded()),
             Id::Marks => entries(self.cluster.marks.read(|marks| marks.synced.len())),
-            Id::Reaches => entries(self.cluster.memory.read(|known| known.others.len())),
+            Id::JournalPositions => entries(self.cluster.memory.read(|known| known.others.len())),
             Id::Surveys => entries(self.repair.surveyed()),
             Id::Events => entries(self.timeline.events_after(None).events.len()),
             Id::Configuration => entries(self.configuration.now().config.len()),
@@ -182,7 +182,7 @@ impl SharedState {
             | Id::Site
             | Id::Certificates
             | Id::History
-            | Id::Door => (None, None),
+            | Id::SignIn => (None, None),
         }
     }
 
@@ -194,7 +194,7 @@ impl SharedState {
                 let is_no_quorum = |finding: &Finding| finding.key.code == Code::NoQuorum;
                 let no_quorum = self
                     .alarms
-                    .findings_of_the_cluster()
+                    .cluster_findings()
                     .into_iter()
                     .find(is_no_quorum);
                 let healthy = "every partition has enough owners for reads and writes".to_owned();

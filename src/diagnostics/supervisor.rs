@@ -27,7 +27,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, SUPERVISOR_TICK};
 use ringfort_observe::crash::Report;
-use ringfort_observe::rescue::{Lives, Next};
+use ringfort_observe::rescue::{EarlyExits, RestartDecision};
 use ringfort_observe::{crash, rescue as rescue_rules};
 use ringfort_proto::control::update::CRASH_LOOP;
 use ringfort_runtime::program::WORKER_OF;
@@ -41,7 +41,7 @@ mod watch;
 
 use marker::Marker;
 use service::SystemdWatchdog;
-use watch::{LastExit, WatchedWorker};
+use watch::{UncleanExit, WatchedWorker};
 
 /// The environment variable that makes a supervisor die with the process that started it (`ringfort
 /// dev`).
@@ -69,7 +69,7 @@ pub async fn run(
         signals: Signals::new()?,
         marker: Marker::open(data),
         crash_senders: Vec::new(),
-        restarts: Lives::default(),
+        restarts: EarlyExits::default(),
         last_exit: None,
         refused_start_report: None,
     };
@@ -86,13 +86,13 @@ pub async fn run(
                 None
             }
             AfterExit::Exit(code) => Some(code),
-            AfterExit::Restart(Next::Again(pause)) => supervisor.pause_before_restart(pause).await,
-            AfterExit::Restart(Next::Rescue)
+            AfterExit::Restart(RestartDecision::Again(pause)) => supervisor.pause_before_restart(pause).await,
+            AfterExit::Restart(RestartDecision::Rescue)
                 if fall_back(data, CRASH_LOOP, supervisor.last_reason()) =>
             {
                 None
             }
-            AfterExit::Restart(Next::Rescue) => supervisor.rescue().await,
+            AfterExit::Restart(RestartDecision::Rescue) => supervisor.rescue().await,
         };
         let exit_code = match exit_code {
             None if supervisor.has_fallen_back() => Some(Exit::Switched.code()),
@@ -114,7 +114,7 @@ enum AfterExit {
     /// The supervisor exits with this status.
     Exit(u8),
     /// A new worker may succeed. It starts after a pause, or after the rescue console.
-    Restart(Next),
+    Restart(RestartDecision),
 }
 
 struct Supervisor<'a> {
@@ -127,9 +127,9 @@ struct Supervisor<'a> {
     signals: Signals,
     marker: Marker,
     crash_senders: Vec<Child>,
-    restarts: Lives,
+    restarts: EarlyExits,
     /// The last unclean exit of a worker.
-    last_exit: Option<LastExit>,
+    last_exit: Option<UncleanExit>,
     /// The report of a worker that exited before it locked the data directory, and that is not
     /// restarted.
     refused_start_report: Option<Report>,
@@ -174,17 +174,17 @@ impl Supervisor<'_> {
     }
 
     /// Counts an unclean exit, and decides between a restart and the rescue console.
-    fn decide_restart(&mut self, watched: &WatchedWorker) -> Next {
+    fn decide_restart(&mut self, watched: &WatchedWorker) -> RestartDecision {
         match self
             .restarts
-            .ended(watched.uptime(), WallTime::now().as_millis())
+            .record_exit(watched.uptime(), WallTime::now().as_millis())
         {
             // Another process holds the data directory and the node's addresses, so a rescue
             // console could not serve either.
-            Next::Rescue if !watched.holds_data_dir() && self.is_data_dir_locked() => {
-                Next::Again(rescue_rules::pause(self.restarts.ends()))
+            RestartDecision::Rescue if !watched.holds_data_dir() && self.is_data_dir_locked() => {
+                RestartDecision::Again(rescue_rules::pause(self.restarts.ends()))
             }
-            next @ (Next::Again(_) | Next::Rescue) => next,
+            next @ (RestartDecision::Again(_) | RestartDecision::Rescue) => next,
         }
     }
 
@@ -209,7 +209,7 @@ impl Supervisor<'_> {
             return;
         };
         report.rescue =
-            matches!(after_exit, AfterExit::Restart(Next::Rescue)) && !may_fall_back(self.data);
+            matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue)) && !may_fall_back(self.data);
         if is_refused {
             self.refused_start_report = Some(report.clone());
         }

@@ -26,7 +26,7 @@ use ringfort_base::limits::{SUPERVISOR_TICK, TIMELINE_CAUSE_MS, TIMELINE_PAGE_MA
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
-use ringfort_observe::crash::{Short, UNNOTED};
+use ringfort_observe::crash::{Short, UNRECORDED_EXIT_REASON};
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::Record;
 use ringfort_observe::timeline;
@@ -154,7 +154,7 @@ impl Filter {
     fn matches(&self, link: &Linked) -> bool {
         let Linked {
             entry,
-            told_by: reported_by,
+            reporters: reported_by,
             ..
         } = link;
         let is_shared = entry
@@ -199,7 +199,7 @@ impl MergedTimeline {
         let view = |link: &&Linked| {
             let Linked {
                 entry,
-                told_by: reported_by,
+                reporters: reported_by,
                 cause,
                 ends,
             } = (*link).clone();
@@ -302,7 +302,7 @@ impl Timeline {
             });
             log = match written.await {
                 Ok(log) => {
-                    self.black_box.fill_box();
+                    self.black_box.wake_sender();
                     Some(log)
                 }
                 Err(error) => {
@@ -382,7 +382,7 @@ impl Timeline {
             }
             if time::mono() >= deadline {
                 let text = format!(
-                    "failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it"
+                    "failed: {UNRECORDED_EXIT_REASON}: it crashed, was killed, lost its power, or could not write to it"
                 );
                 return Some((text, CrashCause::Unrecorded));
             }
@@ -422,7 +422,7 @@ impl Timeline {
     ) -> DiagnosisResponse {
         let dir = of.map_or_else(
             || self.dir(),
-            |node| self.black_box.box_of(node, TIMELINE_DIR),
+            |node| self.black_box.copy_dir(node, TIMELINE_DIR),
         );
         let is_open_ended = until_ms >= Filter::default().until_ms;
         let until = move |copy_end| {

@@ -55,13 +55,13 @@ impl ClientCounter {
         };
         self.counts
             .lock()
-            .note(client, SteadyTime::now().as_millis());
+            .record(client, SteadyTime::now().as_millis());
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn busiest_clients(&self) -> Vec<ClientView> {
         let mut counts = self.counts.lock();
-        let TopClients { all, most } = counts.lately(CLIENTS_SHOWN, SteadyTime::now().as_millis());
+        let TopClients { all, most } = counts.top(CLIENTS_SHOWN, SteadyTime::now().as_millis());
         if all.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
             return Vec::new();
         }

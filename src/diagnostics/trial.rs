@@ -230,7 +230,7 @@ impl Trials {
             // A success shows that the relay accepts the login, so paused mail may be sent again.
             "hub" if settings.hub.mail_to.is_some() => test_hub(settings)
                 .await
-                .inspect(|_| self.outbox.forget_troubles()),
+                .inspect(|_| self.outbox.clear_failures()),
             "hub" => test_hub(settings).await,
             "updates" => {
                 let vendor = settings
@@ -366,7 +366,7 @@ async fn test_recipients(
         "the relay accepts mail for {}; none was sent",
         to.join(", ")
     );
-    Relay::with(mail, TEST_TIMEOUT, move |relay| relay.try_recipients(&to))
+    Relay::with_session(mail, TEST_TIMEOUT, move |relay| relay.try_recipients(&to))
         .await
         .map_err(|failure| failure.why)?;
     Ok(accepted)

@@ -17,7 +17,7 @@ use serde_json::json;
 use ringfort_features::fleets::Fleets;
 use ringfort_observe::alarm::detect::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_observe::alarm::rejections::{ManyRejected, Rejection, Rejections};
-use ringfort_observe::refusals::Last;
+use ringfort_observe::refusals::LastRefusal;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -70,19 +70,19 @@ impl Refusals {
     /// Counts a refused token.
     pub fn record_refused_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
-        tokens.note(why, from, SteadyTime::now().as_millis());
+        tokens.record(why, from, SteadyTime::now().as_millis());
     }
 
     /// The rejections of the last minute, if they are a large share of the requests.
     pub fn many_rejected(&self, requests_total: u64) -> Option<ManyRejected> {
         self.rejections
             .lock()
-            .many(requests_total, SteadyTime::now().as_millis())
+            .summary(requests_total, SteadyTime::now().as_millis())
     }
 
     /// The refused tokens of the last minute, if there are many.
     pub fn many_refused_tokens(&self) -> Option<ManyRefused> {
-        self.tokens.lock().many(SteadyTime::now().as_millis())
+        self.tokens.lock().summary(SteadyTime::now().as_millis())
     }
 
     /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed
@@ -97,7 +97,7 @@ impl Refusals {
             };
             self.record_in_group(
                 &group,
-                Last {
+                LastRefusal {
                     from: rejection.from,
                     route: None,
                     reason: Some(rejection.text.to_owned().into()),
@@ -105,7 +105,7 @@ impl Refusals {
             );
         }
 
-        self.rejections.lock().note(
+        self.rejections.lock().record(
             rejection,
             self.telemetry.data_requests_total(),
             SteadyTime::now().as_millis(),

@@ -288,7 +288,7 @@ impl Subsystem for Objects {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
         let finding = || Finding {
-            doubt_ms: ALARM_GRACE_MS,
+            raise_delay_ms: ALARM_GRACE_MS,
             ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do)
         };
         Vec::from_iter(

@@ -32,7 +32,7 @@ impl Alarms {
         let self_reporter = |alarm: &Alarm| {
             alarm
                 .node
-                .filter(|node| alarm.said_by.unwrap_or(me) == *node)
+                .filter(|node| alarm.gossiped_by.unwrap_or(me) == *node)
         };
         let codes = cluster_wide_codes(
             &machines,

@@ -19,7 +19,7 @@ impl Alarms {
     /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one
     /// request to each reporting node.
     pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
-        let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.said_by).collect();
+        let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.gossiped_by).collect();
         let requests = reporters.into_iter().map(|node| async move {
             (
                 node,
@@ -40,7 +40,7 @@ impl Alarms {
                 .filter_map(|json| serde_json::from_slice::<AlarmDocument>(&json.0).ok())
             {
                 let is_same_alarm = |alarm: &&mut Alarm| {
-                    alarm.said_by == Some(node)
+                    alarm.gossiped_by == Some(node)
                         && alarm.node == document.node
                         && alarm.code.name() == document.code
                 };
@@ -92,7 +92,7 @@ impl Alarms {
                 let mut finding = Finding::new(code, key.subject, cause, to_do);
                 finding.facts.digest = None;
                 gossiped.push(Alarm {
-                    said_by: Some(node),
+                    gossiped_by: Some(node),
                     ..Alarm::new(finding, since.as_millis())
                 });
             }
@@ -126,7 +126,7 @@ impl AllAlarms {
     pub(super) fn add_gossiped(&mut self, gossiped: Vec<Alarm>) {
         for alarm in gossiped {
             let Some(node) = alarm
-                .said_by
+                .gossiped_by
                 .filter(|node| self.unanswered.contains_key(node))
             else {
                 continue;

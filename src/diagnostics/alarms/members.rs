@@ -76,7 +76,7 @@ pub(super) fn down_findings(
         // Delay the alarm: a machine that was just killed or frozen also has recent messages for a
         // moment.
         found.push(Finding {
-            doubt_ms: 2 * millis(RECENT_CONTACT),
+            raise_delay_ms: 2 * millis(RECENT_CONTACT),
             ..Finding::new(Code::MemberDown, subject, cause, to_do)
         });
         return found;
@@ -120,7 +120,7 @@ pub(super) fn down_findings(
     let down = Finding::new(Code::MemberDown, subject, cause, to_do);
     let is_never_seen = peer.reason == Reason::NoContact;
     found.push(Finding {
-        doubt_ms: if is_never_seen {
+        raise_delay_ms: if is_never_seen {
             millis(SILENCE_SUSPECT_AFTER)
         } else {
             0

@@ -58,7 +58,7 @@ impl Alarms {
         if !self
             .refused_threads
             .lock()
-            .look(SteadyTime::now().as_millis(), refused)
+            .observe(SteadyTime::now().as_millis(), refused)
         {
             return None;
         }
@@ -81,7 +81,7 @@ impl Alarms {
         let faults_per_s = self
             .page_faults
             .lock()
-            .look(SteadyTime::now().as_millis(), faults);
+            .observe(SteadyTime::now().as_millis(), faults);
         if faults_per_s < FAULTS_PER_S {
             return None;
         }
@@ -137,7 +137,7 @@ impl Alarms {
             let throttled_percent = self
                 .cpu_throttling
                 .lock()
-                .look(SteadyTime::now().as_millis(), held_back_ms);
+                .observe(SteadyTime::now().as_millis(), held_back_ms);
             if throttled_percent >= STARVED_PERCENT {
                 let cause = format!(
                     "It gets too little processor time: its service or container may use only {limit} % of one processor, \

@@ -35,7 +35,7 @@ impl Alarms {
             .any(|peer| peer.is_awaited(now_ms))
         {
             for finding in &mut found {
-                finding.doubt_ms = millis(SILENCE_SUSPECT_AFTER);
+                finding.raise_delay_ms = millis(SILENCE_SUSPECT_AFTER);
             }
         }
 
@@ -117,7 +117,7 @@ fn no_leader() -> Finding {
         undamaged one if there is one, and run `ringfort recover control` there while the others run.";
     let finding = Finding::new(Code::NoControl, Subject::Cluster, cause.to_owned(), to_do);
     Finding {
-        doubt_ms: millis(NO_LEADER_GRACE),
+        raise_delay_ms: millis(NO_LEADER_GRACE),
         ..finding
     }
 }

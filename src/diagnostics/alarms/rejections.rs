@@ -19,7 +19,7 @@ impl Alarms {
             .many_rejected(self.telemetry.data_requests_total());
         let (code, fault) = match (&rejections, failing.first()) {
             (Some(rejections), _) => (rejections.code, rejections.fault),
-            (None, largest) => (largest?.code.as_str(), Fault::Theirs),
+            (None, largest) => (largest?.code.as_str(), Fault::Client),
         };
 
         let top_clients = if matches!(code, "busy" | "too_slow") {
@@ -57,12 +57,12 @@ impl Alarms {
 /// blames the request is left out, because it may quote a value or a token.
 fn reason(rejections: &ManyRejected, state: &State) -> Option<String> {
     match (rejections.code, rejections.fault) {
-        (_, Fault::Ours)
+        (_, Fault::Cluster)
         | (
             "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
             _,
         ) => Some(rejections.last_message.clone()),
-        (_, Fault::Theirs) => {
+        (_, Fault::Client) => {
             removed_bucket(rejections, state).map(|name| format!("bucket `{name}` was removed"))
         }
     }
@@ -96,8 +96,8 @@ fn describe(rejections: &ManyRejected, state: &State) -> String {
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
     let blame = match fault {
-        Fault::Ours => "though nothing was wrong with them",
-        Fault::Theirs => "for what was asked",
+        Fault::Cluster => "though nothing was wrong with them",
+        Fault::Client => "for what was asked",
     };
 
     // Name an address only if most of these rejections came from it.
@@ -136,8 +136,8 @@ fn advice(code: &str, fault: Fault) -> &'static str {
         ("stale_receipt", _) => {
             "Give the workers a lease that is longer than their work, or let them extend it."
         }
-        (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
-        (_, Fault::Theirs) => {
+        (_, Fault::Cluster) => "Look at the other alarms, then at the warnings in the log.",
+        (_, Fault::Client) => {
             "Compare what these clients send with the definitions and limits here. The answer that they get names \
              the mistake."
         }

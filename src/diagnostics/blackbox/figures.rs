@@ -15,7 +15,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
 use ringfort_observe::alarm::detect;
-use ringfort_observe::figures::{Figure, Look};
+use ringfort_observe::figures::{Figure, FigureSample};
 use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -101,7 +101,7 @@ impl BlackBox {
             let node = self.cluster.who.node;
             let dir = self.blackbox_dir().join(FIGURES_DIR);
             let open_log = log.take();
-            let sample = Look {
+            let sample = FigureSample {
                 stamp: Stamp(self.cluster.stamp()),
                 figures,
             };
@@ -269,7 +269,7 @@ fn append_sample(
     log: Option<FiguresLog>,
     dir: PathBuf,
     node: NodeId,
-    mut sample: Look,
+    mut sample: FigureSample,
 ) -> io::Result<FiguresLog> {
     let mut log = match log {
         Some(log) => log,
@@ -322,7 +322,7 @@ mod tests {
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
-    use ringfort_observe::figures::{Figure, Look};
+    use ringfort_observe::figures::{Figure, FigureSample};
     use ringfort_observe::logline::Record;
     use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_runtime::telemetry::Counts;
@@ -382,7 +382,7 @@ mod tests {
     #[test]
     fn samples_continue_after_a_restart_and_describe_this_process() {
         let dir = tempfile::tempdir().unwrap();
-        let sample = |ms| Look {
+        let sample = |ms| FigureSample {
             stamp: Stamp::of_ms(ms),
             figures: BTreeMap::from([(Figure::Tasks, 5.0)]),
         };
@@ -398,7 +398,7 @@ mod tests {
             records.iter().map(|record| record.n).collect::<Vec<_>>(),
             [1, 2, 3]
         );
-        let last = Look::of_record(&records[2]).unwrap();
+        let last = FigureSample::of_record(&records[2]).unwrap();
         assert!(
             last.of(Figure::Memory) > 1e6 && last.of(Figure::OpenFiles) >= 3.0,
             "{last:?}"

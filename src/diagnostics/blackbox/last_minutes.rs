@@ -23,7 +23,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::INSIDE_FRESH;
 use ringfort_base::{schema, time};
 use ringfort_observe::figures;
-use ringfort_observe::figures::{FIGURES, Look};
+use ringfort_observe::figures::{FIGURES, FigureSample};
 use ringfort_observe::logline::Record;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -131,7 +131,7 @@ fn as_numbers<S: Serializer>(
 }
 
 impl LookView {
-    fn of(sample: &Look) -> Self {
+    fn of(sample: &FigureSample) -> Self {
         let name_of = |figure| {
             FIGURES
                 .iter()
@@ -193,7 +193,7 @@ impl LastMinutes {
     /// has data of it.
     pub async fn inside(&self, name_or_id: &str) -> Result<InsideView, NodeError> {
         let node = self.control.node_named(name_or_id)?;
-        let why = match self.introspection.inside_of(node).await {
+        let why = match self.introspection.report_of(node).await {
             Ok(inside) => {
                 let boxes = self.black_box.boxes_of(node).await;
                 return Ok(InsideView::There(Box::new(ThereView {
@@ -280,7 +280,7 @@ impl LastMinutes {
             lines_max,
         };
 
-        let mut samples: BTreeMap<Stamp, Look> = BTreeMap::new();
+        let mut samples: BTreeMap<Stamp, FigureSample> = BTreeMap::new();
         for response in self
             .cluster
             .diagnose_all(
@@ -317,7 +317,7 @@ impl LastMinutes {
             cached.is_refreshing = true;
             let this = self.clone();
             worker::spawn("looking around", async move {
-                let (_inside, why) = this.introspection.inside_lately(node);
+                let (_inside, why) = this.introspection.cached_report(node);
                 this.refresh_records(node, why).await;
             });
         }
@@ -349,13 +349,13 @@ impl LastMinutes {
 }
 
 /// Parses the samples of `node`. Skips invalid lines and those of other nodes.
-fn parse_samples(node: NodeId, lines: &[Blob]) -> Vec<Look> {
+fn parse_samples(node: NodeId, lines: &[Blob]) -> Vec<FigureSample> {
     let records = lines
         .iter()
         .take(SAMPLES_MAX)
         .filter_map(|line| Record::parse(&line.0));
     records
         .filter(|record| record.node == node)
-        .filter_map(|record| Look::of_record(&record))
+        .filter_map(|record| FigureSample::of_record(&record))
         .collect()
 }

@@ -123,7 +123,7 @@ impl EventWatcher {
             events.extend(event::data::between(&earlier, &state));
 
             let repaired_count = self.repair.counts.brought.load(Ordering::Relaxed);
-            let repaired = repairs.look(repaired_count, SteadyTime::now().as_millis());
+            let repaired = repairs.observe(repaired_count, SteadyTime::now().as_millis());
             if let Some(repaired) = repaired {
                 events.push(Event::repaired(
                     self.cluster.who.node,

@@ -18,7 +18,7 @@ use ringfort_base::schema;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::logline;
 use ringfort_observe::logline::filter::{Filter, SearchError};
-use ringfort_observe::logline::merge::Part;
+use ringfort_observe::logline::merge::NodeRecords;
 use ringfort_observe::logline::{Record, merge, text};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -123,7 +123,7 @@ impl LineFilter for QueryFilter<'_> {
     }
 
     fn takes(&self, line: &[u8]) -> bool {
-        self.0.fits(line)
+        self.0.matches(line)
     }
 }
 
@@ -294,7 +294,7 @@ impl LogSearch {
                 .filter(|record| record.node == node);
             let records: Vec<Record> = records.map(text::plain_record).collect();
             damaged += unreadable + lines.len().saturating_sub(records.len()) as u64;
-            parts.push(Part {
+            parts.push(NodeRecords {
                 records,
                 reached: reached.map(Stamp),
             });
@@ -333,7 +333,7 @@ impl LogSearch {
     /// Searches this node's log, or its copy of the log of the node `request.of`.
     pub async fn find_lines(&self, request: LinesRequest) -> DiagnosisResponse {
         let dir = match request.of {
-            Some(node) => self.black_box.box_of(node, logs::LOG_DIR),
+            Some(node) => self.black_box.copy_dir(node, logs::LOG_DIR),
             None => self.black_box.blackbox_dir().join(logs::LOG_DIR),
         };
 

@@ -106,7 +106,7 @@ impl Rescue {
         let operator = match self.operator(name).await {
             Ok(operator) => operator,
             Err(error) => {
-                sign_ins.guard.lock().not_carried_out(&attempt);
+                sign_ins.guard.lock().cancel(&attempt);
                 return Err(error.into());
             }
         };
@@ -131,7 +131,7 @@ impl Rescue {
                 Err(SignInError::Wrong)
             }
             Err(error) => {
-                sign_ins.guard.lock().not_carried_out(&attempt);
+                sign_ins.guard.lock().cancel(&attempt);
                 Err(error.into())
             }
         }

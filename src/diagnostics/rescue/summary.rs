@@ -19,7 +19,7 @@ use ringfort_base::{release, schema, time};
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
 use ringfort_observe::logline::{Record, text};
-use ringfort_observe::rescue::{Cause, LastEnd, RescueHandover};
+use ringfort_observe::rescue::{Cause, LastExit, RescueHandover};
 use ringfort_proto::diagnostics::diagnosis::LinesRequest;
 use ringfort_proto::diagnostics::search::Direction;
 use ringfort_runtime::error::NodeError;
@@ -160,7 +160,7 @@ impl DataLocation {
             Some(handover) => handover.last.clone(),
             None => crashes.iter().find(|short| short.fatal).map(last_exit_of),
         };
-        let cause = Cause::judge(last.as_ref(), self.is_short_of_space());
+        let cause = Cause::classify(last.as_ref(), self.is_short_of_space());
 
         let id = last
             .as_ref()
@@ -192,7 +192,7 @@ impl DataLocation {
             ends: handover.map_or(0, |handover| handover.ends),
             since: handover.map(|handover| time::rfc3339(handover.since_ms)),
             next_try: handover.map(|handover| time::rfc3339(handover.next_ms)),
-            means: cause.means().to_owned(),
+            means: cause.explanation().to_owned(),
             steps: steps
                 .map(|step| StepView {
                     words: step.words.to_owned(),
@@ -230,7 +230,7 @@ impl DataLocation {
         let filter = Filter::new(&query.search).map_err(|error| failed(io::Error::other(error)))?;
         let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
         let found = Crashes::of(&self.data)
-            .find(&|report| filter.fits(report), deadline)
+            .find(&|report| filter.matches(report), deadline)
             .map_err(failed)?;
 
         let me = identity::read(&self.data.join("identity"))
@@ -255,7 +255,7 @@ impl DataLocation {
             .reports
             .into_iter()
             .rev()
-            .filter(|crash| query.takes(crash));
+            .filter(|crash| query.matches(crash));
         Ok(CrashesView {
             crashes: matching.map(view).collect(),
             unheard: unheard.into_iter().collect(),
@@ -450,8 +450,8 @@ impl DataLocation {
     }
 }
 
-fn last_exit_of(short: &Short) -> LastEnd {
-    LastEnd {
+fn last_exit_of(short: &Short) -> LastExit {
+    LastExit {
         id: Some(short.id.as_str().to_owned()),
         kind: short.kind,
         reason: short.reason.clone(),

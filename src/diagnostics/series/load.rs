@@ -34,7 +34,7 @@ impl Sampler {
             eta_s,
         };
 
-        let load = self.busy.lock().look();
+        let load = self.busy.lock().sample();
         self.cluster.publish_load(LoadReport {
             load,
             requests_per_s,

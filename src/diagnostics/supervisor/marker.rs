@@ -13,7 +13,7 @@ use crate::timeline::TIMELINE_DIR;
 use crate::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time::{self, WallTime};
-use ringfort_observe::crash::{Kind, Report, UNNOTED};
+use ringfort_observe::crash::{Kind, Report, UNRECORDED_EXIT_REASON};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::procfs;
 use ringfort_store::crashes::Crashes;
@@ -154,12 +154,12 @@ fn report_unobserved_exit(
             String::new()
         };
         format!(
-            "{UNNOTED}: all its processes were killed at once (SIGKILL of the group, or a container that was stopped hard), or its \
+            "{UNRECORDED_EXIT_REASON}: all its processes were killed at once (SIGKILL of the group, or a container that was stopped hard), or its \
              disk could not be written; the machine did not restart{memory}; it had run since {started}"
         )
     } else {
         format!(
-            "{UNNOTED}, and the machine restarted since: its power went, it was reset, all its processes were killed at once, or \
+            "{UNRECORDED_EXIT_REASON}, and the machine restarted since: its power went, it was reset, all its processes were killed at once, or \
              its disk could not be written; it had run since {started}"
         )
     };

@@ -12,14 +12,14 @@ use ringfort_base::{cgroup, file_size, flight};
 use rustix::process::Signal;
 
 use crate::crashes::classify;
-use crate::crashes::classify::Findings;
+use crate::crashes::classify::ExitFindings;
 use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
 use crate::logs::Logs;
 use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
 use ringfort_base::id::NodeId;
 use ringfort_observe::crash::{Disk, Kind, Memory, Report};
-use ringfort_observe::rescue::LastEnd;
+use ringfort_observe::rescue::LastExit;
 use ringfort_observe::watchdog::Watchdog;
 use ringfort_runtime::procfs;
 use ringfort_store::crashes::Crashes;
@@ -32,16 +32,16 @@ const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESOURCE_SAMPLE_TICKS: u32 = 8;
 
 /// What the supervisor remembers of a worker's last unclean exit.
-pub(super) struct LastExit {
+pub(super) struct UncleanExit {
     /// The report that peers have yet to get, whether or not it reached the disk.
     pub(super) unsent_report: Option<Report>,
     /// Whether the report has been or will be sent to peers.
     is_reported: bool,
-    pub(super) end: LastEnd,
+    pub(super) end: LastExit,
     fingerprint: String,
 }
 
-impl LastExit {
+impl UncleanExit {
     /// Whether `report` has the same cause, and that cause is already reported.
     pub(super) fn has_same_cause(&self, report: &Report) -> bool {
         self.is_reported && self.fingerprint == report.fingerprint
@@ -221,7 +221,7 @@ impl WatchedWorker {
             .filter(|crash_buffer| crash_buffer.stage() == Stage::Holds)?;
         let is_hung = self
             .watchdog
-            .look(Uptime::now().as_millis(), crash_buffer.beats());
+            .observe(Uptime::now().as_millis(), crash_buffer.beats());
         if !is_hung || procfs::is_stopped(pid) {
             return None;
         }
@@ -247,7 +247,7 @@ impl WatchedWorker {
             .unwrap_or_default();
         let node = NodeId(crash_context.who.as_ref()?.node);
         let findings = self.findings(None, None, false, &crash_context);
-        let (kind, reason) = findings.judge();
+        let (kind, reason) = findings.classify();
 
         let mut report = classify::report(node, kind, reason, &crash_context)?;
         self.add_resource_use(&mut report);
@@ -262,14 +262,14 @@ impl WatchedWorker {
         out_of_memory: Option<Option<u64>>,
         was_stop_requested: bool,
         crash_context: &'f CrashContext,
-    ) -> Findings<'f> {
-        Findings {
+    ) -> ExitFindings<'f> {
+        ExitFindings {
             status,
-            bitten: self.aborted_at.is_some(),
+            killed_by_watchdog: self.aborted_at.is_some(),
             threads: &self.threads,
             out_of_memory,
             no_oom_kill: procfs::no_oom_kill_since(self.oom_kills),
-            asked_to_stop: was_stop_requested,
+            stop_requested: was_stop_requested,
             file_limit: file_size::limit(),
             thread_limit: self.threads_refused(),
             address_limit: self.address_limit,
@@ -296,7 +296,7 @@ impl WatchedWorker {
     }
 
     /// Writes and syncs the report if `may_write` is set, and returns the record of the exit.
-    pub(super) fn store_report(&self, report: Report, may_write: bool) -> LastExit {
+    pub(super) fn store_report(&self, report: Report, may_write: bool) -> UncleanExit {
         let crashes = Crashes::of(&self.data);
         let mut stored_id = None;
         if may_write {
@@ -317,7 +317,7 @@ impl WatchedWorker {
             }
         }
 
-        let end = LastEnd {
+        let end = LastExit {
             id: stored_id,
             kind: report.kind,
             reason: report.reason.clone(),
@@ -325,7 +325,7 @@ impl WatchedWorker {
             at_ms: report.at_ms,
         };
         let fingerprint = report.fingerprint.clone();
-        LastExit {
+        UncleanExit {
             unsent_report: may_write.then_some(report),
             is_reported: may_write,
             end,
@@ -363,7 +363,7 @@ impl WatchedWorker {
             was_stop_requested,
             &crash_context,
         );
-        let (kind, reason) = findings.judge();
+        let (kind, reason) = findings.classify();
 
         let identity = identity::read(&self.data.join("identity")).ok().flatten();
         let node = crash_context
@@ -373,7 +373,7 @@ impl WatchedWorker {
             .or(identity.as_ref().map(|identity| identity.node));
         let mut report = classify::report(node.unwrap_or(NodeId(0)), kind, reason, &crash_context)?;
         if kind == Kind::Panic
-            && let Some(panic) = findings.last_words()
+            && let Some(panic) = findings.unreported_panic()
         {
             classify::add_panic(&mut report, panic);
         }

@@ -310,12 +310,10 @@ impl QueryRun<'_> {
                     }
                     Err(Some(control_index)) => {
                         let deadline = SteadyTime::now() + Duration::from_millis(self.left_ms());
-                        drop(
-                            self.indexes
+                        self.indexes
                                 .control
                                 .wait_for_index(control_index, deadline)
-                                .await,
-                        );
+                                .await;
                     }
                     Ok(_) | Err(None) => {
                         self.unserved.insert(*node, Partitions::ALL);

@@ -160,7 +160,7 @@ impl Driver {
                 }
             }
             CompletedRequest::Read(key, Err(_)) => {
-                drop(self.tracker.finish_read(&key, None, now_ms))
+                self.tracker.finish_read(&key, None, now_ms);
             }
             CompletedRequest::Read(key, Ok(found)) => {
                 let empty_context = Context::new();

@@ -18,7 +18,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, message, schema, sort};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
-use ringfort_observe::refusals::{GROUPS_MAX, Group, Last, Row, TokenState};
+use ringfort_observe::refusals::{GROUPS_MAX, Group, LastRefusal, GroupStats, TokenState};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::key;
@@ -184,7 +184,7 @@ impl Refusals {
         code: &'static str,
         credential: &PresentedCredential,
         bucket: Option<&str>,
-        mut last: Last,
+        mut last: LastRefusal,
     ) {
         let state = self.control.state();
         let (token_state, token) = self.identify_token(credential);
@@ -218,7 +218,7 @@ impl Refusals {
         );
     }
 
-    pub(super) fn record_in_group(&self, group: &Group, last: Last) {
+    pub(super) fn record_in_group(&self, group: &Group, last: LastRefusal) {
         self.table.lock().count(
             group,
             last,
@@ -234,7 +234,7 @@ impl Refusals {
     fn rows(&self, include: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
         let steady_ms = SteadyTime::now().as_millis();
-        let view = |(group, row): (&Group, &Row)| {
+        let view = |(group, row): (&Group, &GroupStats)| {
             // Cluster failures have their own alarms, and refusing a blocked device is what the
             // admin intended.
             let is_exempt_from_alarm =
