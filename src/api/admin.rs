@@ -153,6 +153,7 @@ pub struct CreateTokenRequest {
 }
 
 impl CreateTokenRequest {
+    /// Validates the requested scopes and data areas, and combines them into the token's rights.
     fn rights(&self) -> Result<Rights, Problem> {
         let field = if self.only.is_empty() {
             "scopes"
@@ -165,6 +166,7 @@ impl CreateTokenRequest {
                 format!("{field}: {reason}; nothing was changed"),
             )
         };
+
         Rights::new(
             normalize_scopes(self.scopes.clone())?,
             self.only.iter().map(String::as_str),
@@ -192,8 +194,8 @@ pub struct PutUserRequest {
 }
 
 /// Deserializes a field that may be missing but must not be `null`.
-fn non_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D::Error> {
-    Vec::deserialize(from).map(Some)
+fn non_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Scope>>, D::Error> {
+    Vec::deserialize(deserializer).map(Some)
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -228,18 +230,22 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     Ok(scopes)
 }
 
+/// Parses the optional `ttl` field of a request body.
+fn parse_ttl_ms(ttl: Option<&str>) -> Result<Option<u64>, Problem> {
+    ttl.map(|ttl| query::ttl_ms("ttl", ttl)).transpose()
+}
+
 /// Parses and validates token and user requests without a node, for the fuzzer.
 pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
-    let user = body::from_json::<PutUserRequest>(bytes)
+    let user_scopes = body::from_json::<PutUserRequest>(bytes)
         .and_then(|document| document.scopes.map(normalize_scopes).transpose());
     let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
+
     let token: CreateTokenRequest = body::from_json(bytes)?;
-    let _ttl_ms = token
-        .ttl
-        .as_deref()
-        .map(|ttl| query::ttl_ms("ttl", ttl))
-        .transpose()?;
-    token.rights().map(|_rights| ()).and(user.map(|_scopes| ()))
+    parse_ttl_ms(token.ttl.as_deref())?;
+    token.rights()?;
+    user_scopes?;
+    Ok(())
 }
 
 pub async fn list_tokens(State(node): State<Node>) -> Json<Tokens> {
@@ -255,11 +261,7 @@ pub async fn add_token(
 ) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
     let (parts, body) = request.into_parts();
     let document: CreateTokenRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = document
-        .ttl
-        .as_deref()
-        .map(|ttl| query::ttl_ms("ttl", ttl))
-        .transpose()?;
+    let ttl_ms = parse_ttl_ms(document.ttl.as_deref())?;
     let rights = document.rights()?;
     let scopes = rights.scopes.clone();
     let only = rights
@@ -272,6 +274,7 @@ pub async fn add_token(
         .access
         .add_token(&caller, &document.name, rights.clone(), ttl_ms)
         .await?;
+
     let warnings = node.control.state().warnings_of_token(&rights);
     let response = CreatedToken {
         id,
@@ -301,7 +304,7 @@ pub async fn list_users(State(node): State<Node>) -> Json<Users> {
     })
 }
 
-/// `PUT /v1/users/{name}`. If `password` is omitted, the current one is kept, and a new user can
+/// Creates or updates a user. If `password` is omitted, the current one is kept, and a new user can
 /// sign in only with links. If `scopes` is omitted, the current ones are kept, so the user must
 /// exist.
 pub async fn put_user(
@@ -312,6 +315,7 @@ pub async fn put_user(
     let (parts, body) = request.into_parts();
     let name = USER_PARAM.extract(&parts.uri)?;
     let document: PutUserRequest = body::document(&node, &parts.headers, body).await?;
+
     let scopes = document.scopes.map(normalize_scopes).transpose()?;
     let groups = document.groups.map(std::collections::BTreeSet::from_iter);
     if let Some(groups) = &groups {
@@ -365,8 +369,8 @@ pub async fn remove_user(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /v1/users/me/password`. The caller must have a session; the response sets the cookie of a
-/// new one.
+/// Changes the caller's password. The caller must have a session, and the response sets the cookie
+/// of a new one.
 pub async fn change_own_password(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -382,6 +386,7 @@ pub async fn change_own_password(
         .access
         .change_own_password(&caller, current, new)
         .await?;
+
     let cookie = cookie::set(
         &session,
         ringfort_http::peer::is_secure(Some(peer), &parts.headers),
@@ -397,11 +402,7 @@ pub async fn create_sign_in_link(
 ) -> Result<(StatusCode, Json<CreatedSignInLink>), Problem> {
     let (parts, body) = request.into_parts();
     let document: SignInLinkRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = document
-        .ttl
-        .as_deref()
-        .map(|ttl| query::ttl_ms("ttl", ttl))
-        .transpose()?;
+    let ttl_ms = parse_ttl_ms(document.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
         let hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
@@ -412,28 +413,27 @@ pub async fn create_sign_in_link(
 
     let link = node.access.make_link(&caller, &document.user, ttl).await?;
     let path = format!("/sign-in/link/{}", link.code.reveal());
-    let origin = host::origin(&node, &parts);
-    // A link requested over loopback is meant for somebody on another machine, so prefer a
-    // non-loopback address.
-    let external = node
-        .addresses
-        .first_to_open()
-        .filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
-    let url = node
-        .configuration
-        .now()
-        .web
-        .console_url
-        .clone()
-        .or(external)
-        .unwrap_or(origin)
-        + &path;
-    let made = CreatedSignInLink {
+    let url = sign_in_origin(&node, host::origin(&node, &parts)) + &path;
+    let response = CreatedSignInLink {
         url,
         path,
         expires: link.expires.rfc3339(),
     };
-    Ok((StatusCode::CREATED, Json(made)))
+    Ok((StatusCode::CREATED, Json(response)))
+}
+
+/// Chooses the origin of a sign-in link. A configured `console_url` takes precedence.
+fn sign_in_origin(node: &Node, request_origin: String) -> String {
+    if let Some(console_url) = node.configuration.now().web.console_url.clone() {
+        return console_url;
+    }
+
+    // A link requested over loopback is meant for somebody on another machine, so prefer a
+    // non-loopback address.
+    match node.addresses.first_to_open() {
+        Some(url) if listen::is_loopback(&request_origin) && !listen::is_loopback(&url) => url,
+        _ => request_origin,
+    }
 }
 
 pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {

@@ -1,4 +1,4 @@
-//! `/v1/app`: deploys the cluster's app, and shows its status and log.
+//! `/v1/app` deploys the cluster's app, and shows its status and log.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -22,12 +22,13 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_runtime::caller::Caller;
 
-const SERVER_PARAM: Param = Param::from_pattern(SERVER_PATH);
-
 pub(crate) mod calls;
 pub mod objects;
 pub(crate) mod secrets;
 mod served;
+
+const SERVER_PATH: &str = "/v1/app/servers/{name}";
+const SERVER_PARAM: Param = Param::from_pattern(SERVER_PATH);
 
 #[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
@@ -166,8 +167,6 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-const SERVER_PATH: &str = "/v1/app/servers/{name}";
-
 const REVISION_PARAMETER: Parameter = parameter::query(
     "revision",
     "Only if the app still has this revision",
@@ -190,11 +189,12 @@ const APPLY_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-fn describe_package(done: &'static str) -> OperationSpec {
+/// Describes a route that takes an app package as its body and responds with a [`Plan`].
+fn describe_package(success_description: &'static str) -> OperationSpec {
     describe::mutation()
         .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
         .with_responses(&[
-            (200, done, Content::json::<Plan>()),
+            (200, success_description, Content::json::<Plan>()),
             (408, "The body came too slowly", Content::Problem),
             (
                 409,
@@ -235,12 +235,13 @@ async fn apply(
         revision: query.number("revision")?,
         rolls_back: !query.flag("no_rollback")?,
     };
+
     let package = body::whole(&node, &headers, body, PACKAGE_BYTES_MAX).await?;
-    Ok(Json(
-        node.deployments
-            .apply(&caller, package.bytes.clone(), options)
-            .await?,
-    ))
+    let plan = node
+        .deployments
+        .apply(&caller, package.bytes.clone(), options)
+        .await?;
+    Ok(Json(plan))
 }
 
 async fn roll_back(
@@ -279,18 +280,19 @@ async fn remove(
 }
 
 async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
-    let after = log::parse_cursor(
+    let cursor = log::parse_cursor(
         parameter::parse(&uri, &[AFTER_PARAMETER])?
             .text("after")?
             .unwrap_or_default(),
     );
-    let after = after.ok_or_else(|| {
-        Problem::bad_request(
+    let Some(cursor) = cursor else {
+        return Err(Problem::bad_request(
             "bad_query",
             "`after` must be the `next` of an earlier response",
-        )
-    })?;
-    Ok(Json(node.app.log(after).await))
+        ));
+    };
+
+    Ok(Json(node.app.log(cursor).await))
 }
 
 async fn set_server(
@@ -312,12 +314,9 @@ async fn test_server(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TestResult>, Problem> {
-    Ok(Json(TestResult {
-        status: node
-            .app
-            .test_server(&caller, &SERVER_PARAM.extract(&uri)?)
-            .await?,
-    }))
+    let name = SERVER_PARAM.extract(&uri)?;
+    let status = node.app.test_server(&caller, &name).await?;
+    Ok(Json(TestResult { status }))
 }
 
 async fn remove_server(

@@ -35,11 +35,15 @@ pub(crate) fn routes() -> Routes {
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
-    let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain
-        .ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
+    let chain = match query.text("chain")? {
+        Some(name) => Chain::parse(name).ok_or_else(|| {
+            Problem::bad_request("bad_parameter", "chain is all, access or sessions")
+        })?,
+        None => Chain::All,
+    };
     let after = query.number("after")?.unwrap_or(0);
     let limit = crate::kv::parse_limit(&query, AUDIT_PAGE_MAX)?;
+
     Ok(Json(node.access.audit(chain, after, limit)))
 }
 

@@ -1,4 +1,5 @@
-//! Backups and restores of the whole cluster.
+//! `/v1/backup`, `/v1/backups`, `/v1/restore` and `/v1/promote` back up and restore the whole
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -154,8 +155,8 @@ pub async fn create_and_download(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, Problem> {
-    let made = node.backups.start_backup(&caller).await?;
-    Ok(download_response(&made.name, made.pieces))
+    let backup = node.backups.start_backup(&caller).await?;
+    Ok(download_response(&backup.name, backup.pieces))
 }
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
@@ -174,12 +175,11 @@ pub async fn download_stored(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(&uri)?;
-    Ok(download_response(
-        &name,
-        node.backups.read(&caller, &name).await?,
-    ))
+    let chunks = node.backups.read(&caller, &name).await?;
+    Ok(download_response(&name, chunks))
 }
 
+/// Restores the backup in the request body, and streams the progress if the client asks for that.
 pub async fn restore(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -187,10 +187,10 @@ pub async fn restore(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let query = parameter::parse(&parts.uri, RESTORE_PARAMETERS)?;
-    let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
+    let owned_text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     let options = RestoreOptions {
-        bucket: text("bucket")?,
-        called: text("as")?,
+        bucket: owned_text("bucket")?,
+        called: owned_text("as")?,
         replace: query.flag("replace")?,
         promote: query.flag("promote")?,
         without_app: query.flag("without_app")?,
@@ -209,12 +209,14 @@ pub async fn restore(
         .backups
         .begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT))
         .await?;
+
     if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(move |to| restore.run(to)));
+        return Ok(lines::tell(move |progress| restore.run(progress)));
     }
-    Ok(Json(quietly(|to| restore.run(to)).await?).into_response())
+    Ok(Json(quietly(|progress| restore.run(progress)).await?).into_response())
 }
 
+/// Restores a backup that one of the machines has stored.
 async fn restore_listed(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -222,8 +224,10 @@ async fn restore_listed(
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(request.uri())?;
     let backups = Arc::clone(&node.backups);
-    run_restore(&node, request, move |options, to| async move {
-        backups.restore_listed(&caller, &name, options, to).await
+    run_restore(&node, request, move |options, progress| async move {
+        backups
+            .restore_listed(&caller, &name, options, progress)
+            .await
     })
     .await
 }
@@ -241,7 +245,7 @@ where
     let (parts, body) = request.into_parts();
     let request: RestoreRequest = body::document(node, &parts.headers, body).await?;
 
-    let restore = move |to| restore(request.into(), to);
+    let restore = move |progress| restore(request.into(), progress);
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(restore));
     }

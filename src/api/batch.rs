@@ -125,6 +125,7 @@ impl<'de> Visitor<'de> for OpsVisitor {
                 }
             }
         }
+
         let mut count = kept.len();
         while ops.next_element::<IgnoredAny>()?.is_some() {
             count += 1;
@@ -223,6 +224,8 @@ pub struct EncodedValue {
 }
 
 impl EncodedValue {
+    /// Encodes a sibling as embedded JSON if possible, else in base64. `is_json` selects the
+    /// content types that may be embedded. Returns `None` if the sibling is deleted or expired.
     fn from_sibling(
         sibling: &Sibling,
         now_ms: u64,
@@ -237,6 +240,7 @@ impl EncodedValue {
         let value = json
             .and_then(|json| embed::Json::of(json).portable())
             .map(RawValue::to_owned);
+
         Some(Self {
             value_b64: value.is_none().then(|| codec::base64(&body.0)),
             value,
@@ -251,21 +255,22 @@ impl EncodedValue {
     /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if
     /// it is UTF-8, else `value_b64`.
     pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
-        let reading = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
-        if reading.value.is_some() || reading.content_encoding.is_some() {
-            return Some(reading);
+        let encoded = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
+        if encoded.value.is_some() || encoded.content_encoding.is_some() {
+            return Some(encoded);
         }
 
-        let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0).ok();
+        let (_, body) = sibling.live(now_ms)?;
+        let text = std::str::from_utf8(&body.0).ok();
         let value_b64 = if text.is_some() {
             None
         } else {
-            reading.value_b64
+            encoded.value_b64
         };
         Some(Self {
             value_b64,
             text: text.map(str::to_owned),
-            ..reading
+            ..encoded
         })
     }
 }
@@ -276,19 +281,21 @@ pub async fn batch(
     request: Request,
 ) -> Result<Json<BatchResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
-    let batch: Batch = body::from_json(&whole.bytes)?;
+    let document = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
+    let batch: Batch = body::from_json(&document.bytes)?;
     let ops = batch.ops.check_count()?;
     let idempotency = scoped_idempotency_key(&parts.headers, Some(&caller))?;
-    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::device_refusal(&node, why))?;
+    fleets::admit_batch(&caller, ops.len())
+        .map_err(|reason| gate::device_refusal(&node, reason))?;
 
-    if let Some(run) = parts.extensions.get::<Arc<JobRun>>() {
-        let writes = ops.iter().filter(|op| !matches!(op.op, OpKind::Get));
-        run.add_written_bytes(
-            writes
-                .map(|op| WRITE_WEIGHT + written_bytes(op))
-                .sum::<usize>() as u64,
-        );
+    // A batch that a queue job sends counts toward the bytes that this job has written.
+    if let Some(job) = parts.extensions.get::<Arc<JobRun>>() {
+        let bytes: usize = ops
+            .iter()
+            .filter(|op| !matches!(op.op, OpKind::Get))
+            .map(|op| WRITE_WEIGHT + written_bytes(op))
+            .sum();
+        job.add_written_bytes(bytes as u64);
     }
 
     let share_usage = caller
@@ -302,22 +309,32 @@ pub async fn batch(
     };
     let budget = Mutex::new(ResponseBudget {
         limit,
-        left: limit,
+        remaining: limit,
         share_usage,
     });
-    let reads = Semaphore::new(if caller.share.is_some() {
+
+    let read_permits = Semaphore::new(if caller.share.is_some() {
         DEVICE_CONCURRENT_READS_MAX
     } else {
         ops.len()
     });
 
     // Two operations may write the same key, so each has its own idempotency key.
-    let key_of = |index: usize| {
+    let idempotency_key_of = |index: usize| {
         idempotency
             .as_ref()
             .map(|key| [key.as_slice(), format!("\0{index}").as_bytes()].concat())
     };
-    let run = |(index, op)| run_operation(&node, &caller, op, key_of(index), &reads, &budget);
+    let run = |(index, op)| {
+        run_operation(
+            &node,
+            &caller,
+            op,
+            idempotency_key_of(index),
+            &read_permits,
+            &budget,
+        )
+    };
     let results = join_all(ops.iter().enumerate().map(run)).await;
     Ok(Json(BatchResponse { results }))
 }
@@ -326,22 +343,23 @@ pub async fn batch(
 pub fn fuzz_request_body(bytes: &[u8]) -> Result<(), Problem> {
     let batch: Batch = body::from_json(bytes)?;
     for op in batch.ops.check_count()? {
-        let _refused = (parse_key(op).err(), parse_action(op).err());
+        let _errors = (parse_key(op).err(), parse_action(op).err());
     }
     Ok(())
 }
 
+/// Runs one operation and records its outcome. A failure becomes [`OpResult::Refused`].
 async fn run_operation(
     node: &Node,
     caller: &Caller,
     op: &Op<'_>,
     idempotency: Option<Vec<u8>>,
-    reads: &Semaphore,
+    read_permits: &Semaphore,
     budget: &Mutex<ResponseBudget>,
 ) -> OpResult {
-    let done = match op.op {
+    let result = match op.op {
         OpKind::Get => {
-            let _permit = reads.acquire().await;
+            let _permit = read_permits.acquire().await;
             read(node, caller, op, budget).await
         }
         OpKind::Put | OpKind::Delete | OpKind::Patch => write(node, caller, op, idempotency).await,
@@ -352,7 +370,7 @@ async fn run_operation(
         OpKind::Put | OpKind::Patch => WRITES,
         OpKind::Delete => DELETES,
     };
-    let result = match &done {
+    let result_code = match &result {
         Ok(OpResult::Several { .. }) => "siblings",
         Ok(_) => OK,
         Err(problem) => problem.code,
@@ -364,11 +382,11 @@ async fn run_operation(
     };
     let outcome = Outcome {
         token,
-        ..Outcome::new(activity, ("bucket", &op.bucket), result)
+        ..Outcome::new(activity, ("bucket", &op.bucket), result_code)
     };
-    count::record_batch_operation(node, caller, &outcome, done.as_ref().err());
+    count::record_batch_operation(node, caller, &outcome, result.as_ref().err());
 
-    done.unwrap_or_else(|problem| {
+    result.unwrap_or_else(|problem| {
         let Problem {
             status,
             code,
@@ -392,7 +410,9 @@ fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Resu
     if !caller.may_at(need, &op.bucket, &key) {
         return Err(caller.out_of_reach("this key is outside").into());
     }
-    ringfort_http::reach::check_rows(node, caller, need, &op.bucket).map(|()| key)
+
+    ringfort_http::reach::check_rows(node, caller, need, &op.bucket)?;
+    Ok(key)
 }
 
 fn parse_key(op: &Op<'_>) -> Result<Key, Problem> {
@@ -422,7 +442,7 @@ async fn read(
     budget: &Mutex<ResponseBudget>,
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
-    let absent = || {
+    let no_such_key = || {
         Problem::new(
             StatusCode::NOT_FOUND,
             "no_such_key",
@@ -433,22 +453,23 @@ async fn read(
         .keys
         .get(&op.bucket, &key, ReadOptions::default())
         .await?
-        .ok_or_else(absent)?;
+        .ok_or_else(no_such_key)?;
 
     let bytes: usize = found
         .object
         .live(found.now_ms)
-        .filter_map(|one| one.live(found.now_ms))
+        .filter_map(|sibling| sibling.live(found.now_ms))
         .map(|(_, body)| body.0.len())
         .sum();
     budget.lock().charge(bytes)?;
 
-    let value = |sibling| {
+    let encode = |sibling| {
         EncodedValue::from_sibling(sibling, found.now_ms, |content_type| {
             content_type == "application/json"
         })
     };
-    let values: Vec<EncodedValue> = found.object.live(found.now_ms).filter_map(value).collect();
+    let values: Vec<EncodedValue> = found.object.live(found.now_ms).filter_map(encode).collect();
+
     match <[EncodedValue; 1]>::try_from(values) {
         Ok([value]) => {
             let value = EncodedValue {
@@ -462,7 +483,7 @@ async fn read(
                 unavailable_fields: found.unavailable,
             })
         }
-        Err(none) if none.is_empty() => Err(absent()),
+        Err(values) if values.is_empty() => Err(no_such_key()),
         Err(siblings) => Ok(OpResult::Several {
             status: 300,
             siblings,
@@ -479,38 +500,47 @@ const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 /// node's resources), the bytes also count against it.
 struct ResponseBudget {
     limit: usize,
-    left: usize,
+    remaining: usize,
     share_usage: Option<Part>,
 }
 
 impl ResponseBudget {
+    /// Deducts `bytes`, or fails if they exceed the budget or the share.
     fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
-        let left = self.left.checked_sub(bytes).ok_or_else(|| {
+        let Some(remaining) = self.remaining.checked_sub(bytes) else {
             let detail = format!(
                 "the values of one response have {} bytes at most; read this one separately",
                 self.limit
             );
-            Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
-        })?;
+            return Err(Problem::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "answer_too_large",
+                detail,
+            ));
+        };
+
         if let Some(usage) = &mut self.share_usage {
             usage.grow(bytes)?;
         }
-        self.left = left;
+        self.remaining = remaining;
         Ok(())
     }
 }
 
-/// The size of a write's key and value.
+/// Returns the size of a write's key and value. The size of base64 fields is an estimate.
 fn written_bytes(op: &Op<'_>) -> usize {
     let decoded_bytes =
         |base64: &Option<String>| base64.as_ref().map_or(0, |text| text.len() / 4 * 3);
-    let key_bytes = op
-        .key
-        .as_ref()
-        .map_or(decoded_bytes(&op.key_b64), |key| key.len());
-    key_bytes
-        + op.value
-            .map_or(decoded_bytes(&op.value_b64), |json| json.get().len())
+
+    let key_bytes = match &op.key {
+        Some(key) => key.len(),
+        None => decoded_bytes(&op.key_b64),
+    };
+    let value_bytes = match op.value {
+        Some(json) => json.get().len(),
+        None => decoded_bytes(&op.value_b64),
+    };
+    key_bytes + value_bytes
 }
 
 async fn write(
@@ -537,6 +567,7 @@ async fn write(
         idempotency,
         ..WriteOptions::default()
     };
+
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
     Ok(OpResult::Written {
         status: 200,
@@ -554,14 +585,11 @@ fn parse_action(op: &Op<'_>) -> Result<Action, Problem> {
         (OpKind::Put, Some(value), None) => {
             put_action("application/json", "", value.get().as_bytes().to_vec())
         }
-        (OpKind::Put, None, Some(value)) => {
-            let or_empty = |text: &'_ Option<String>| text.clone().unwrap_or_default();
-            put_action(
-                &or_empty(&op.content_type),
-                &or_empty(&op.content_encoding),
-                decode_base64(value)?,
-            )
-        }
+        (OpKind::Put, None, Some(value)) => put_action(
+            op.content_type.as_deref().unwrap_or_default(),
+            op.content_encoding.as_deref().unwrap_or_default(),
+            decode_base64(value)?,
+        ),
         _ => Err(Problem::unprocessable(
             "bad_document",
             "a put has one of `value` and `value_b64`, a patch has `value`, a delete neither",
@@ -583,8 +611,8 @@ fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action,
     }
 
     check_content_type(content_type).map_err(NodeError::from)?;
-    let bad = |bad: coding::BadCoding| Problem::unprocessable("bad_document", bad.to_string());
-    let content_type = coding::join(content_type, coding).map_err(bad)?;
+    let content_type = coding::join(content_type, coding)
+        .map_err(|error| Problem::unprocessable("bad_document", error.to_string()))?;
     Ok(Action::Put {
         content_type,
         body: Blob(body.into()),
@@ -618,7 +646,8 @@ mod tests {
     use super::{BATCH_OPS_MAX, Batch, fuzz_request_body};
     use ringfort_http::body;
 
-    fn document(count: usize, last: &str) -> String {
+    /// Builds a batch of `count` operations that ends with `last`.
+    fn batch_json(count: usize, last: &str) -> String {
         format!(
             r#"{{"ops":[{}{last}]}}"#,
             r#"{"op":"get","bucket":"b","key":"k"},"#.repeat(count - 1)
@@ -626,10 +655,10 @@ mod tests {
     }
 
     #[test]
-    fn no_more_operations_are_kept_than_are_possible() {
+    fn operations_beyond_the_limit_are_counted_but_not_kept() {
         let last = r#"{"op":"get","bucket":"b","key":"last"}"#;
         for count in [1, BATCH_OPS_MAX, BATCH_OPS_MAX + 1, 100 * BATCH_OPS_MAX] {
-            let text = document(count, last);
+            let text = batch_json(count, last);
             let batch: Batch = body::from_json(text.as_bytes()).unwrap();
             assert_eq!(
                 (batch.ops.kept.len(), batch.ops.count),
@@ -640,18 +669,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_where_it_is_also_behind_the_limit() {
-        let refused = |text: &str| {
+    fn an_invalid_batch_is_refused_with_its_cause_even_beyond_the_limit() {
+        let refusal_of = |text: &str| {
             let problem = fuzz_request_body(text.as_bytes()).unwrap_err();
             (problem.status.as_u16(), problem.code, problem.detail)
         };
         let assert_refused = |text: &str, status, code, detail: &str| {
-            let (actual_status, actual_code, message) = refused(text);
+            let (actual_status, actual_code, message) = refusal_of(text);
             assert!(
                 (actual_status, actual_code) == (status, code) && message.contains(detail),
                 "{actual_status} {actual_code} {message}"
             );
         };
+
         assert_refused(
             r#"{"ops":7}"#,
             422,
@@ -659,19 +689,19 @@ mod tests {
             "`ops`: invalid type: integer `7`, expected a sequence",
         );
         assert_refused(
-            &document(BATCH_OPS_MAX, r#"{"op":"get"}"#),
+            &batch_json(BATCH_OPS_MAX, r#"{"op":"get"}"#),
             422,
             "bad_document",
             "missing field `bucket`",
         );
         assert_refused(
-            &document(BATCH_OPS_MAX + 1, r#"{"op":"#),
+            &batch_json(BATCH_OPS_MAX + 1, r#"{"op":"#),
             400,
             "bad_json",
             "line 1 column ",
         );
         assert_refused(
-            &document(BATCH_OPS_MAX + 1, "{}"),
+            &batch_json(BATCH_OPS_MAX + 1, "{}"),
             422,
             "too_many_operations",
             "1001 operations; 1000 are possible",
@@ -682,7 +712,7 @@ mod tests {
     fn an_oversized_response_names_the_limit_of_its_caller() {
         let mut budget = super::ResponseBudget {
             limit: 4711,
-            left: 4711,
+            remaining: 4711,
             share_usage: None,
         };
 

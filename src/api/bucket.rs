@@ -146,11 +146,13 @@ pub struct PutBucketRequest {
 }
 
 /// Distinguishes a null field (`Some(None)`) from a missing one (`None`).
-fn nullable<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
-    Option::deserialize(field).map(Some)
+fn nullable<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Option<String>>, D::Error> {
+    Option::deserialize(deserializer).map(Some)
 }
 
-fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
+fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
     let state = node.control.state();
     let definition = &bucket.definition;
     BucketView {
@@ -177,16 +179,16 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
     let accessible = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
-    let all: Vec<_> = accessible
-        .map(|(name, bucket)| view(&node, name, bucket))
+    let views: Vec<_> = accessible
+        .map(|(name, bucket)| bucket_view(&node, name, bucket))
         .collect();
-    Json(Buckets { buckets: all })
+    Json(Buckets { buckets: views })
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<BucketView>, Problem> {
     let name = BUCKET_PARAM.extract(&uri)?;
     let bucket = node.control.find_bucket(&name).await?;
-    Ok(Json(view(&node, &name, &bucket)))
+    Ok(Json(bucket_view(&node, &name, &bucket)))
 }
 
 pub async fn create_or_update(
@@ -197,16 +199,16 @@ pub async fn create_or_update(
     let (parts, body) = request.into_parts();
     let name = BUCKET_PARAM.extract(&parts.uri)?;
     let options = parse_options(body::document(&node, &parts.headers, body).await?)?;
+
     let is_new = node.control.put_bucket(&caller, &name, options).await?;
     let bucket = node.control.find_bucket(&name).await?;
-    Ok((
-        if is_new {
-            StatusCode::CREATED
-        } else {
-            StatusCode::OK
-        },
-        Json(view(&node, &name, &bucket)),
-    ))
+
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((status, Json(bucket_view(&node, &name, &bucket))))
 }
 
 /// Parses and validates a bucket definition without a node, for the fuzzer.
@@ -222,12 +224,14 @@ fn parse_options(document: PutBucketRequest) -> Result<BucketOptions, Problem> {
         Some(Some(ttl)) => Some(Some(query::ttl_ms("ttl", &ttl)?)),
     };
 
-    let strong_fields = document.fields.map(|all| {
-        all.into_iter()
+    let strong_fields = document.fields.map(|fields| {
+        fields
+            .into_iter()
             .filter(|(_, consistency)| *consistency == Consistency::Strong)
             .map(|(name, _)| name)
             .collect()
     });
+
     Ok(BucketOptions {
         kind,
         strong_fields,
@@ -271,9 +275,9 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let declared = node.deployments.declared_buckets().await?;
+    let app_buckets = node.deployments.declared_buckets().await?;
     node.keys
-        .remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &declared)
+        .remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &app_buckets)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -200,7 +200,8 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     })
 }
 
-/// `GET /v1/debug/bundles/{id}?file=`: the bundle, or one of its files as text.
+/// `GET /v1/debug/bundles/{id}?file=` returns the bundle or one of its files, and audits the
+/// download.
 pub async fn fetch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -208,6 +209,7 @@ pub async fn fetch(
 ) -> Result<Response, Problem> {
     let id = BUNDLE_PARAM.extract(&uri)?;
     let bundle = node.bundles.get(&id)?;
+
     // Build the response first, so that the audit records only names of files that exist.
     let response = download_response(&bundle, &uri)?;
     node.bundles
@@ -223,37 +225,32 @@ pub async fn fetch(
 /// Serves the whole bundle, its report as HTML, or another of its files as text.
 pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
     let query = parameter::parse(uri, FETCH_PARAMETERS)?;
-    Ok(match query.text("file")? {
-        Some(name) => {
-            let missing = || {
-                Problem::new(
-                    StatusCode::NOT_FOUND,
-                    "not_found",
-                    "the bundle has no such file",
-                )
-            };
-            let bytes = bundle.file(name).ok_or_else(missing)?;
-            if name == "report.html" {
-                let headers = [
-                    (header::CONTENT_TYPE, "text/html; charset=utf-8"),
-                    (header::CONTENT_SECURITY_POLICY, REPORT_CSP),
-                    (header::REFERRER_POLICY, "no-referrer"),
-                ];
-                return Ok((headers, bytes).into_response());
-            }
-            (
-                [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned())],
-                bytes,
-            )
-                .into_response()
-        }
-        None => {
-            let name = format!("attachment; filename=\"{}\"", bundle.name());
-            let headers = [
-                (header::CONTENT_TYPE, "application/zip".to_owned()),
-                (header::CONTENT_DISPOSITION, name),
-            ];
-            (headers, bundle.bytes.clone()).into_response()
-        }
-    })
+    let Some(name) = query.text("file")? else {
+        let disposition = format!("attachment; filename=\"{}\"", bundle.name());
+        let headers = [
+            (header::CONTENT_TYPE, "application/zip".to_owned()),
+            (header::CONTENT_DISPOSITION, disposition),
+        ];
+        return Ok((headers, bundle.bytes.clone()).into_response());
+    };
+
+    let Some(bytes) = bundle.file(name) else {
+        return Err(Problem::new(
+            StatusCode::NOT_FOUND,
+            "not_found",
+            "the bundle has no such file",
+        ));
+    };
+
+    if name == "report.html" {
+        let headers = [
+            (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+            (header::CONTENT_SECURITY_POLICY, REPORT_CSP),
+            (header::REFERRER_POLICY, "no-referrer"),
+        ];
+        return Ok((headers, bytes).into_response());
+    }
+
+    let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
+    Ok((headers, bytes).into_response())
 }

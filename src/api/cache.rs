@@ -33,6 +33,7 @@ use ringfort_runtime::error::NodeError;
 
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
+/// The longest time that a request from the app waits for another caller's result.
 const APP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The default wait for another caller's result. It outlasts the lease of a caller that died while
 /// holding the ticket.
@@ -94,14 +95,15 @@ fn parse_query(uri: &Uri) -> Result<Query, Problem> {
         READ_PARAMETERS
             .iter()
             .chain([&TTL])
-            .filter(|it| it.is_in_query())
-            .map(|it| it.name),
+            .filter(|parameter| parameter.is_in_query())
+            .map(|parameter| parameter.name),
         "of",
     )
 }
 
-fn parse_source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
-    let mut parts = given.splitn(2, |byte| *byte == b'/');
+/// Splits one value of the `of` parameter into its bucket name and key.
+fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
+    let mut parts = source.splitn(2, |byte| *byte == b'/');
     let bucket = parts
         .next()
         .and_then(|name| std::str::from_utf8(name).ok())
@@ -109,27 +111,25 @@ fn parse_source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     let key = parts
         .next()
         .filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
-    let bad = || {
-        Problem::bad_request(
+
+    match (bucket, key) {
+        (Some(bucket), Some(key)) => Ok((bucket.to_owned(), key.to_vec())),
+        _ => Err(Problem::bad_request(
             "bad_parameter",
             "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source",
-        )
-    };
-    bucket
-        .zip(key)
-        .map(|(bucket, key)| (bucket.to_owned(), key.to_vec()))
-        .ok_or_else(bad)
+        )),
+    }
 }
 
-fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
+fn lookup_response(lookup: &Lookup, request_headers: &HeaderMap) -> Response {
     let miss = |detail| Problem::new(StatusCode::NOT_FOUND, "cache_miss", detail);
     match lookup {
-        Lookup::Hit(_, etag) if etag::is_known(request, etag.as_bytes()) => {
+        Lookup::Hit(_, etag) if etag::is_known(request_headers, etag.as_bytes()) => {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
-        Lookup::Hit(found, etag) => (
+        Lookup::Hit(result, etag) => (
             [(header::ETAG, etag)],
-            value::non_executable_response(&found.content_type, &found.coding, &found.body),
+            value::non_executable_response(&result.content_type, &result.coding, &result.body),
         )
             .into_response(),
         Lookup::Miss(None) => {
@@ -169,8 +169,13 @@ async fn read(
 ) -> Result<Response, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
     let query = parse_query(&uri)?;
-    let wait = long_poll::wanted(&query, &headers)?
-        .or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
+    let wait = long_poll::wanted(&query, &headers)?;
+    // An explicit `wait` of zero turns the default wait off.
+    let wait = match wait {
+        None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
+        requested => requested,
+    };
+
     // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT
     // would reject.
     query.ttl_ms("ttl")?;
@@ -179,25 +184,23 @@ async fn read(
         .map(parse_source)
         .collect::<Result<_, _>>()?;
 
-    let request = node
+    let cache_query = node
         .cache
         .prepare_query(&caller, result_key, sources)
         .await?;
-    let lookup = node.cache.look_up(&request).await?;
+    let lookup = node.cache.look_up(&cache_query).await?;
     let immediate = lookup_response(&lookup, &headers);
-    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else {
+    let (Lookup::Computing(computation), Some(wait)) = (lookup, wait) else {
         return Ok(immediate);
     };
 
-    // A nested request holds no request slot, and must end before its call does.
+    // A request from the app holds no admission slot, and must end before the app's call does.
     if caller.is_app() {
-        return Ok(lookup_response(
-            &node
-                .cache
-                .wait(&request, job, wait.min(APP_WAIT_MAX))
-                .await?,
-            &headers,
-        ));
+        let lookup = node
+            .cache
+            .wait(&cache_query, computation, wait.min(APP_WAIT_MAX))
+            .await?;
+        return Ok(lookup_response(&lookup, &headers));
     }
 
     Ok(long_poll::answer(
@@ -206,8 +209,11 @@ async fn read(
         immediate,
         async move {
             let lookup = tokio::select! {
-                lookup = node.cache.wait(&request, job, wait) => lookup?,
-                dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
+                lookup = node.cache.wait(&cache_query, computation, wait) => lookup?,
+                dismissed = node.watches.dismissed(&caller) => {
+                    dismissed?;
+                    Lookup::Computing(computation)
+                }
             };
             node.control.recheck_access(&caller)?;
             Ok(lookup_response(&lookup, &headers))
@@ -225,6 +231,7 @@ async fn write(
     let result_key = path::bucket_and_id(uri.path())?;
     let ttl_ms = parse_query(&uri)?.ttl_ms("ttl")?;
     headers::reject_content_range(&headers)?;
+
     let Some(ticket) = headers::text(&headers, &TICKET)? else {
         let detail =
             "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
@@ -253,23 +260,22 @@ async fn write(
         .cache
         .redeem_ticket(&caller, result_key, ticket)
         .await?;
-    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
-    let stored = node
-        .cache
-        .store(
-            redeemed,
-            CachedResult {
-                content_type,
-                coding,
-                body: Blob(sent.bytes.clone()),
-            },
-            ttl_ms,
-        )
-        .await?;
-    let changed = "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
-    stored
-        .map(Json)
-        .ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
+    let received = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let result = CachedResult {
+        content_type,
+        coding,
+        body: Blob(received.bytes.clone()),
+    };
+
+    let Some(receipt) = node.cache.store(redeemed, result, ttl_ms).await? else {
+        let detail = "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
+        return Err(Problem::new(
+            StatusCode::CONFLICT,
+            "sources_changed",
+            detail,
+        ));
+    };
+    Ok(Json(receipt))
 }
 
 async fn remove(
@@ -278,19 +284,18 @@ async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (bucket, id) = path::bucket_and_id(uri.path())?;
+    let result_key = path::bucket_and_id(uri.path())?;
     let _validated = parse_query(&uri)?;
+
     match headers::text(&headers, &TICKET)? {
         Some(ticket) => {
-            node.cache
-                .release_ticket(
-                    node.cache
-                        .redeem_ticket(&caller, (bucket, id), ticket)
-                        .await?,
-                )
-                .await
+            let redeemed = node
+                .cache
+                .redeem_ticket(&caller, result_key, ticket)
+                .await?;
+            node.cache.release_ticket(redeemed).await;
         }
-        None => node.cache.drop_result(&caller, (bucket, id)).await?,
+        None => node.cache.drop_result(&caller, result_key).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }

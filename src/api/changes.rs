@@ -1,4 +1,4 @@
-//! `/v1/changes`, the stream of a bucket's changes, and the long poll of one key.
+//! `/v1/changes` streams a bucket's changes. This module also implements the long poll of one key.
 
 use std::time::Duration;
 
@@ -59,28 +59,26 @@ async fn changes(
         ));
     }
 
-    let after = headers
+    let last_event_id = headers
         .get("last-event-id")
         .and_then(|id| EventId::parse(id.to_str().ok()?));
     let subscription = node
         .watches
-        .subscribe(&caller, &bucket, prefix, after)
+        .subscribe(&caller, &bucket, prefix, last_event_id)
         .await?;
-    change_stream::answer(
-        node,
-        caller,
-        change_stream::Keys {
-            subscription,
-            with_values,
-        },
-    )
+
+    let source = change_stream::Keys {
+        subscription,
+        with_values,
+    };
+    change_stream::answer(node, caller, source)
 }
 
-fn value_response(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
-    found.map_or_else(
-        || Ok(value::no_such_key().into_response()),
-        |value| value::read_response(value, request),
-    )
+fn value_response(found: Option<&Value>, request_headers: &HeaderMap) -> Result<Response, Problem> {
+    match found {
+        Some(value) => value::read_response(value, request_headers),
+        None => Ok(value::no_such_key().into_response()),
+    }
 }
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the
@@ -93,10 +91,12 @@ pub(crate) async fn long_poll_key(
     headers: HeaderMap,
     (wait, is_required): (Duration, bool),
 ) -> Result<Response, Problem> {
+    // An unknown bucket is an error even if the wait is optional.
     node.control
         .view_with_bucket(&bucket)
         .await?
         .named(&bucket)?;
+
     let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
@@ -104,14 +104,16 @@ pub(crate) async fn long_poll_key(
 
     let found = node.keys.get_watched(&bucket, &key).await?;
     let immediate = value_response(found.as_ref(), &headers)?;
-    let is_unchanged = immediate.status()
-        == if headers.contains_key(header::IF_NONE_MATCH) {
-            StatusCode::NOT_MODIFIED
-        } else {
-            StatusCode::NOT_FOUND
-        };
+
+    // Wait only if the client is up to date: its ETag matches, or it sent none and the key has no
+    // value.
+    let unchanged_status = if headers.contains_key(header::IF_NONE_MATCH) {
+        StatusCode::NOT_MODIFIED
+    } else {
+        StatusCode::NOT_FOUND
+    };
     let mut waiter = match waiter {
-        Some(waiter) if is_unchanged => waiter,
+        Some(waiter) if immediate.status() == unchanged_status => waiter,
         _ => return Ok(immediate),
     };
 
@@ -131,6 +133,7 @@ pub(crate) async fn long_poll_key(
                 // reads again at another node.
                 dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
             };
+
             node.control.recheck_access(&caller)?;
             value_response(found.as_ref(), &headers)
         },

@@ -210,12 +210,12 @@ pub async fn create_invite(
 ) -> Result<(StatusCode, Json<Invitation>), Problem> {
     let (parts, body) = request.into_parts();
     let document: CreateInviteRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl = document
+    let ttl_ms = document
         .ttl
         .as_deref()
         .map(|ttl| query::ttl_ms("ttl", ttl))
         .transpose()?;
-    let ttl = ttl.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
+    let ttl = ttl_ms.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
     let invitation = node
         .joins
@@ -252,11 +252,8 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(
-        node.ring
-            .leave(&caller, &MEMBER_PARAM.extract(&uri)?)
-            .await?,
-    ))
+    let member = MEMBER_PARAM.extract(&uri)?;
+    Ok(Json(node.ring.leave(&caller, &member).await?))
 }
 
 pub async fn remove(
@@ -266,11 +263,9 @@ pub async fn remove(
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let removal: Removal = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(
-        node.ring
-            .remove(&caller, &MEMBER_PARAM.extract(&parts.uri)?, removal)
-            .await?,
-    ))
+    let member = MEMBER_PARAM.extract(&parts.uri)?;
+
+    Ok(Json(node.ring.remove(&caller, &member, removal).await?))
 }
 
 pub async fn replace(
@@ -281,16 +276,13 @@ pub async fn replace(
     let (parts, body) = request.into_parts();
     let ReplaceMemberRequest { by, gone_for_good } =
         body::document(&node, &parts.headers, body).await?;
-    Ok(Json(
-        node.ring
-            .replace(
-                &caller,
-                &MEMBER_PARAM.extract(&parts.uri)?,
-                by,
-                gone_for_good,
-            )
-            .await?,
-    ))
+    let member = MEMBER_PARAM.extract(&parts.uri)?;
+
+    let change = node
+        .ring
+        .replace(&caller, &member, by, gone_for_good)
+        .await?;
+    Ok(Json(change))
 }
 
 pub async fn drain(
@@ -300,21 +292,19 @@ pub async fn drain(
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let DrainRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
-    let lasts = lasts
+    let duration = lasts
         .as_deref()
-        .map(|lasts| query::ttl_ms("for", lasts))
+        .map(|text| query::ttl_ms("for", text))
         .transpose()?
         .map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    Ok(Json(
-        node.ring
-            .divert(
-                &caller,
-                &MEMBER_PARAM.extract(&parts.uri)?,
-                Some((reason, lasts)),
-            )
-            .await?,
-    ))
+    let member = MEMBER_PARAM.extract(&parts.uri)?;
+
+    let change = node
+        .ring
+        .divert(&caller, &member, Some((reason, duration)))
+        .await?;
+    Ok(Json(change))
 }
 
 pub async fn undrain(
@@ -322,15 +312,12 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(
-        node.ring
-            .divert(&caller, &MEMBER_PARAM.extract(&uri)?, None)
-            .await?,
-    ))
+    let member = MEMBER_PARAM.extract(&uri)?;
+    Ok(Json(node.ring.divert(&caller, &member, None).await?))
 }
 
-/// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the
-/// last recorded minutes.
+/// `GET /v1/members/{id}/inside` returns a node's internal state. Any node can report on any other.
+/// For a lost node, the response has its last recorded minutes.
 pub async fn show_internals(
     State(node): State<Node>,
     uri: Uri,

@@ -116,11 +116,8 @@ pub async fn ca_certificates(State(node): State<Node>) -> Response {
 /// Returns the newest CA certificate alone, because some trust stores import only the first
 /// certificate of a file.
 async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
-    Ok((
-        [(header::CONTENT_TYPE, "application/x-pem-file")],
-        node.trust.newest().await?,
-    )
-        .into_response())
+    let pem = node.trust.newest().await?;
+    Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response())
 }
 
 async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {

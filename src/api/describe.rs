@@ -1,4 +1,4 @@
-//! The parts of a route's description in the OpenAPI document, and the descriptions that many
+//! Builds a route's description for the OpenAPI document, and provides the descriptions that many
 //! routes share.
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -19,17 +19,17 @@ pub(crate) const BYTES_SCHEMA: SchemaFn =
 pub enum Content {
     Nothing,
     Problem,
-    /// JSON with this schema.
+    /// The body is JSON with this schema.
     Json(SchemaFn),
     Text,
     Pem,
     Events,
-    /// JSON, or server-sent events if the request has `follow=true`.
+    /// The body is JSON, or server-sent events if the request has `follow=true`.
     JsonOrEvents(SchemaFn),
-    /// NDJSON or CSV.
+    /// The body is NDJSON or CSV.
     Rows,
     File,
-    /// A stored value, with the content type that it was written with.
+    /// The body is a stored value, with the content type that it was written with.
     Stored,
 }
 
@@ -54,7 +54,7 @@ const BODY_TIMEOUT_RESPONSE: ResponseSpec =
 #[derive(Default)]
 pub(crate) struct OperationSpec {
     pub parameters: Vec<Parameter>,
-    /// Media type, schema and example of each form of the request's body.
+    /// Each entry is the media type, schema and example of one form of the request's body.
     pub bodies: Vec<(&'static str, SchemaFn, Value)>,
     pub is_body_optional: bool,
     /// If two responses have the same status code, the later one wins.
@@ -78,8 +78,13 @@ impl OperationSpec {
         self
     }
 
-    pub(crate) fn body(mut self, media: &'static str, schema: SchemaFn, example: Value) -> Self {
-        self.bodies.push((media, schema, example));
+    pub(crate) fn body(
+        mut self,
+        media_type: &'static str,
+        schema: SchemaFn,
+        example: Value,
+    ) -> Self {
+        self.bodies.push((media_type, schema, example));
         self
     }
 
@@ -102,8 +107,8 @@ impl OperationSpec {
 
     /// Declares a request body that is stored as a value.
     pub(crate) fn value_body(self) -> Self {
-        let value: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-        self.body("application/octet-stream", value, json!("hello"))
+        let schema: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
+        self.body("application/octet-stream", schema, json!("hello"))
             .optional_body()
     }
 
@@ -121,11 +126,11 @@ pub(crate) fn from_responses(responses: &[ResponseSpec]) -> OperationSpec {
 }
 
 /// Describes a route that responds with 200 and a JSON `T`.
-pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
-    from_responses(&[(200, meaning, Content::json::<T>())])
+pub(crate) fn ok<T: JsonSchema>(description: &'static str) -> OperationSpec {
+    from_responses(&[(200, description, Content::json::<T>())])
 }
 
-/// The error responses that routes which write have in common: an unknown outcome and a full disk.
+/// Describes the errors that all writing routes share: an unknown outcome and a full disk.
 pub(crate) fn mutation() -> OperationSpec {
     from_responses(&[
         (
@@ -141,7 +146,7 @@ pub(crate) fn mutation() -> OperationSpec {
     ])
 }
 
-/// The error responses of a route that changes a named resource, such as a bucket or a user.
+/// Describes the errors of a route that changes a named resource, such as a bucket or a user.
 pub(crate) fn resource_mutation() -> OperationSpec {
     mutation().with_responses(&[
         (
@@ -170,20 +175,20 @@ pub(crate) fn resource_mutation() -> OperationSpec {
 }
 
 /// Describes a route that creates or updates a resource from a JSON `Request`, and responds with
-/// its `View`.
-pub(crate) fn create_or_update<Request: JsonSchema, View: JsonSchema>(
+/// the `Resource`.
+pub(crate) fn create_or_update<Request: JsonSchema, Resource: JsonSchema>(
     example: Value,
 ) -> OperationSpec {
-    let view = Content::json::<View>();
+    let resource = Content::json::<Resource>();
     resource_mutation()
         .with_responses(&[
-            (200, "Updated, or already up to date", view),
-            (201, "Created", view),
+            (200, "Updated, or already up to date", resource),
+            (201, "Created", resource),
         ])
         .json_body::<Request>(example)
 }
 
-/// The responses of a route that deletes a named resource.
+/// Describes a route that deletes a named resource.
 pub(crate) fn removal() -> OperationSpec {
     mutation().with_responses(&[
         (204, "Removed", Content::Nothing),
@@ -194,11 +199,14 @@ pub(crate) fn removal() -> OperationSpec {
     ])
 }
 
-/// The responses of a route that changes the cluster's membership or partition ownership. `status`
-/// and `done` describe the success response.
-pub(crate) fn topology_change<View: JsonSchema>(status: u16, done: &'static str) -> OperationSpec {
+/// Describes a route that changes the cluster's membership or partition ownership. `status` and
+/// `description` apply to the success response.
+pub(crate) fn topology_change<Response: JsonSchema>(
+    status: u16,
+    description: &'static str,
+) -> OperationSpec {
     mutation().with_responses(&[
-        (status, done, Content::json::<View>()),
+        (status, description, Content::json::<Response>()),
         (400, "The body is not JSON, or the name is invalid", Content::Problem),
         (404, "There is no such node", Content::Problem),
         (

@@ -1,4 +1,4 @@
-//! `/v1/devices`: the devices of all fleets, with their last contact, state and alarms.
+//! `/v1/devices` lists the devices of all fleets, with their last contact, state and alarms.
 
 use axum::Json;
 use axum::extract::State;
@@ -56,7 +56,7 @@ const PARAMETERS: &[Parameter] = &[
 ];
 
 pub(crate) fn routes() -> Routes {
-    let list = Route::get(
+    let endpoint = Route::get(
         "/v1/devices",
         Need::ReadData,
         "List and search devices",
@@ -71,7 +71,7 @@ pub(crate) fn routes() -> Routes {
             ])
     });
     Routes {
-        endpoints: vec![list],
+        endpoints: vec![endpoint],
         in_path: Vec::new(),
     }
 }
@@ -85,6 +85,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceList>, Pr
             format!("`limit` is from 1 to {PAGE_SIZE_MAX}"),
         ));
     }
+
     Ok(Json(
         node.devices.list(&devices::parse(&query, limit)?).await?,
     ))

@@ -1,4 +1,4 @@
-//! Adapts the handlers of busy routes to
+//! Adapts the handlers of frequently used routes to
 //! [`Route::with_direct_handler`](ringfort_http::route::Route::with_direct_handler).
 
 use axum::Extension;

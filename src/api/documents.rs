@@ -44,6 +44,9 @@ const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
+/// The most missing buckets that the receipt for a routing table names.
+const MISSING_BUCKET_NOTES_MAX: usize = 10;
+
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
@@ -153,8 +156,8 @@ pub struct DocumentReceipt {
     pub notes: Vec<String>,
 }
 
-/// The document that the path addresses. `/v1/routes` addresses the document that holds the routing
-/// table.
+/// Returns the name of the document that the path addresses. `/v1/routes` addresses the document
+/// that holds the routing table.
 fn document_name(uri: &Uri) -> Result<String, Problem> {
     if uri.path().starts_with("/v1/routes") {
         Ok(routes::NAME.to_owned())
@@ -164,20 +167,20 @@ fn document_name(uri: &Uri) -> Result<String, Problem> {
 }
 
 fn version_number(uri: &Uri) -> Result<u64, Problem> {
-    let last = uri.path().rsplit('/').next().unwrap_or_default();
-    last.parse()
-        .map_err(|_none| Problem::bad_request("bad_name", "a version is a number"))
+    let last_segment = uri.path().rsplit('/').next().unwrap_or_default();
+    last_segment
+        .parse()
+        .map_err(|_invalid| Problem::bad_request("bad_name", "a version is a number"))
 }
 
 pub(crate) fn parse_time_parameter(
     query: &Query,
     name: &'static str,
 ) -> Result<Option<u64>, Problem> {
-    Ok(query
-        .text(name)?
-        .map(|text| parse_time(name, text))
-        .transpose()
-        .map_err(NodeError::from)?)
+    match query.text(name)? {
+        Some(text) => Ok(Some(parse_time(name, text).map_err(NodeError::from)?)),
+        None => Ok(None),
+    }
 }
 
 fn etag_of(number: u64) -> String {
@@ -207,10 +210,10 @@ pub(crate) async fn read(
         ));
     }
 
-    let found = node.documents.in_force(&caller, &name, at_ms).await?;
-    let seen = found.version.as_ref().map(|version| version.number);
-    let is_final = found.is_final;
-    let mut response = in_force_response(&node, &name, found, &headers).await?;
+    let in_force = node.documents.in_force(&caller, &name, at_ms).await?;
+    let current_number = in_force.version.as_ref().map(|version| version.number);
+    let is_final = in_force.is_final;
+    let mut response = in_force_response(&node, &name, in_force, &headers).await?;
     if at_ms.is_some() {
         response
             .headers_mut()
@@ -221,37 +224,38 @@ pub(crate) async fn read(
     // Wait only if the client is up to date. A client that has a version learns of a removal
     // immediately, and a client without one waits for the first version.
     let is_unchanged = response.status() == StatusCode::NOT_MODIFIED
-        || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
+        || (current_number.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
     let wait = match wait {
         Some(wait) if is_unchanged => wait,
         _ => return Ok(response),
     };
+
     Ok(long_poll::answer(
         &node.clone(),
         &caller.clone(),
         response,
         async move {
-            node.documents.changed(&caller, &name, seen, wait).await;
+            node.documents
+                .changed(&caller, &name, current_number, wait)
+                .await;
             node.control.recheck_access(&caller)?;
-            in_force_response(
-                &node,
-                &name,
-                node.documents.in_force(&caller, &name, None).await?,
-                &headers,
-            )
-            .await
+
+            let in_force = node.documents.in_force(&caller, &name, None).await?;
+            in_force_response(&node, &name, in_force, &headers).await
         },
     ))
 }
 
+/// Responds with the version in force, or with 404 if there is none. In both cases, a header
+/// announces the next staged version if one exists.
 async fn in_force_response(
     node: &Node,
     name: &str,
-    found: InForce,
-    request: &HeaderMap,
+    in_force: InForce,
+    request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    let mut response = match &found.version {
-        Some(version) => version_response(node, version, request).await?,
+    let mut response = match &in_force.version {
+        Some(version) => version_response(node, version, request_headers).await?,
         None => Problem::new(
             StatusCode::NOT_FOUND,
             "no_version",
@@ -259,7 +263,8 @@ async fn in_force_response(
         )
         .into_response(),
     };
-    if let Some((number, from_ms)) = found.next {
+
+    if let Some((number, from_ms)) = in_force.next {
         response.headers_mut().insert(
             NEXT_HEADER,
             header_value(&format!("{number} at {}", tick_text(from_ms))),
@@ -271,7 +276,7 @@ async fn in_force_response(
 async fn version_response(
     node: &Node,
     version: &Version,
-    request: &HeaderMap,
+    request_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let etag = etag_of(version.number);
     let mut response = match &version.content {
@@ -282,7 +287,7 @@ async fn version_response(
                 "this version removes the document",
             ));
         }
-        Some(_) if etag::is_known(request, etag.as_bytes()) => {
+        Some(_) if etag::is_known(request_headers, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
         }
         Some(content) => value::non_executable_response(
@@ -291,6 +296,7 @@ async fn version_response(
             &node.documents.body(content).await?,
         ),
     };
+
     response
         .headers_mut()
         .insert(header::ETAG, header_value(&etag));
@@ -306,26 +312,23 @@ pub(crate) async fn read_version(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    version_response(
-        &node,
-        &node
-            .documents
-            .version(&caller, &document_name(&uri)?, version_number(&uri)?)
-            .await?,
-        &headers,
-    )
-    .await
+    let name = document_name(&uri)?;
+    let number = version_number(&uri)?;
+
+    let version = node.documents.version(&caller, &name, number).await?;
+    version_response(&node, &version, &headers).await
 }
 
 /// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
 /// `If-None-Match: *` yields version 0.
 fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
-    let bad = || {
+    let bad_condition = || {
         Problem::bad_request(
             "bad_condition",
             "a change takes `If-Match` with one version, such as \"42\", or `If-None-Match: *`",
         )
     };
+
     let based_on = match (
         headers::text(headers, &header::IF_MATCH)?,
         headers::text(headers, &header::IF_NONE_MATCH)?,
@@ -337,11 +340,12 @@ fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Probl
                 .trim_start_matches("W/")
                 .trim_matches('"')
                 .parse()
-                .map_err(|_none| bad())?,
+                .map_err(|_invalid| bad_condition())?,
         ),
         (None, Some("*")) => Some(0),
-        (_, Some(_)) => return Err(bad()),
+        (_, Some(_)) => return Err(bad_condition()),
     };
+
     Ok(Terms {
         from_ms: parse_time_parameter(query, "from")?,
         based_on,
@@ -356,8 +360,9 @@ pub(crate) async fn write(
     body: Body,
 ) -> Result<Response, Problem> {
     let name = document_name(&uri)?;
-    let query = parameter::parse(&uri, &[FROM_TIME, ALLOW_EMPTY_PARAMETER])?;
+    let query = parameter::parse(&uri, &[FROM_PARAMETER, ALLOW_EMPTY_PARAMETER])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
+
     headers::reject_content_range(&headers)?;
     if headers::text(&headers, &header::CONTENT_ENCODING)?
         .is_some_and(|coding| coding != "identity")
@@ -369,26 +374,25 @@ pub(crate) async fn write(
     }
 
     let terms = parse_change_terms(&query, &headers)?;
-    let sent_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
-    let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
+    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let received = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
     let content = content::check(
         &name,
-        sent_type,
-        &sent.bytes,
+        content_type,
+        &received.bytes,
         query.text("empty")? == Some("yes"),
     )?;
 
     let mut notes = Vec::new();
     if name == routes::NAME {
-        let missing = node
+        let missing_buckets = node
             .documents
             .missing_buckets(&node.documents.table_of(&content).await?);
-        notes.extend(
-            missing
-                .iter()
-                .take(10)
-                .map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
-        );
+        for bucket in missing_buckets.iter().take(MISSING_BUCKET_NOTES_MAX) {
+            notes.push(format!(
+                "there is no bucket `{bucket}`; its rules answer 404"
+            ));
+        }
     }
 
     let (number, is_new) = node
@@ -400,16 +404,16 @@ pub(crate) async fn write(
         .version(&caller, &name, number)
         .await?
         .from_ms;
+
     let staged = node.documents.view(&caller, &name).await?.staged;
-    let later = staged
-        .iter()
-        .filter(|other| parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms));
-    notes.extend(later.map(|other| {
-        format!(
-            "version {} is staged, and replaces this one at {}",
-            other.version, other.from
-        )
-    }));
+    for other in &staged {
+        if parse_time("from", &other.from).is_ok_and(|other_ms| other_ms > from_ms) {
+            notes.push(format!(
+                "version {} is staged, and replaces this one at {}",
+                other.version, other.from
+            ));
+        }
+    }
 
     let receipt = DocumentReceipt {
         name,
@@ -432,14 +436,10 @@ pub(crate) async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.documents
-        .put(
-            &caller,
-            &document_name(&uri)?,
-            None,
-            parse_change_terms(&parameter::parse(&uri, &[FROM_TIME])?, &headers)?,
-        )
-        .await?;
+    let name = document_name(&uri)?;
+    let terms = parse_change_terms(&parameter::parse(&uri, &[FROM_PARAMETER])?, &headers)?;
+
+    node.documents.put(&caller, &name, None, terms).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -456,16 +456,14 @@ pub(crate) async fn versions(
             format!("limit is 1 to {LIST_PAGE_MAX}"),
         ));
     }
-    Ok(Json(
-        node.documents
-            .versions(
-                &caller,
-                &document_name(&uri)?,
-                query.number("before")?,
-                limit,
-            )
-            .await?,
-    ))
+    let name = document_name(&uri)?;
+    let before = query.number("before")?;
+
+    let page = node
+        .documents
+        .versions(&caller, &name, before, limit)
+        .await?;
+    Ok(Json(page))
 }
 
 pub(crate) async fn cancel(
@@ -485,15 +483,11 @@ pub(crate) async fn diff(
     uri: Uri,
 ) -> Result<String, Problem> {
     let query = parameter::parse(&uri, DIFF_PARAMETERS)?;
-    Ok(node
-        .documents
-        .diff(
-            &caller,
-            &document_name(&uri)?,
-            query.number("old")?,
-            query.number("new")?,
-        )
-        .await?)
+    let name = document_name(&uri)?;
+    let old = query.number("old")?;
+    let new = query.number("new")?;
+
+    Ok(node.documents.diff(&caller, &name, old, new).await?)
 }
 
 async fn reset_seal(
@@ -545,7 +539,7 @@ const READ_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(crate) fn describe_read() -> OperationSpec {
-    let found = (
+    let success = (
         200,
         "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
         Content::Stored,
@@ -553,7 +547,7 @@ pub(crate) fn describe_read() -> OperationSpec {
     describe_get(
         READ_PARAMETERS,
         &[
-            found,
+            success,
             (
                 304,
                 "The client's version is still in force",
@@ -627,7 +621,7 @@ pub(crate) fn describe_cancel() -> OperationSpec {
     )])
 }
 
-const FROM_TIME: Parameter = parameter::query(
+const FROM_PARAMETER: Parameter = parameter::query(
     "from",
     "When the change takes effect [default: at once]",
     ParameterType::TIME,
@@ -648,7 +642,7 @@ const ALLOW_EMPTY_PARAMETER: Parameter = parameter::query(
 
 pub(crate) fn describe_remove() -> OperationSpec {
     describe::removal()
-        .with_parameters(&[FROM_TIME, IF_MATCH])
+        .with_parameters(&[FROM_PARAMETER, IF_MATCH])
         .with_responses(&[
             (
                 409,

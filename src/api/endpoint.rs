@@ -1,4 +1,4 @@
-//! The types with which each handler module declares its routes and their OpenAPI descriptions.
+//! Each handler module declares its routes and their OpenAPI descriptions with these types.
 
 use crate::describe::OperationSpec;
 use crate::parameter::Parameter;
@@ -35,6 +35,7 @@ impl Describe for Route {
 }
 
 impl Endpoint {
+    /// Marks a `PUT` or `POST` route that takes no request body.
     pub(crate) fn without_body(self) -> Self {
         Self {
             takes_body: false,
@@ -42,6 +43,7 @@ impl Endpoint {
         }
     }
 
+    /// Returns whether the OpenAPI description must declare a request body.
     pub(crate) fn needs_body(&self) -> bool {
         self.takes_body && ["PUT", "POST"].contains(&self.route.method)
     }

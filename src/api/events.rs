@@ -44,15 +44,19 @@ pub(crate) fn routes() -> Routes {
 /// How long a client waits before it connects again, in milliseconds.
 const RECONNECT_DELAY_MS: u32 = 2000;
 
+/// The state of one client's event stream.
 struct EventStream {
     node: Node,
     caller: Caller,
-    after: Option<EventId>,
-    events: watch::Receiver<u64>,
-    beat: watch::Receiver<u64>,
+    /// The next chunk starts after this event, or with the oldest retained event if this is `None`.
+    last_event_id: Option<EventId>,
+    new_events: watch::Receiver<u64>,
+    /// Wakes the stream periodically, so that it rechecks access and sends a keep-alive.
+    heartbeat: watch::Receiver<u64>,
+    /// If this is false, the stream ends after its first chunk.
     follows: bool,
-    begun: bool,
-    ended: bool,
+    has_started: bool,
+    has_ended: bool,
     _permit: Permit,
 }
 
@@ -75,31 +79,34 @@ pub async fn events(
     };
 
     let permit = node.permits.enter_events(&caller)?;
-    let after = headers
-        .get("last-event-id")
-        .map(|id| id.to_str().ok().and_then(EventId::parse));
-    // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
-    let after = after.map(|id| {
-        id.unwrap_or(EventId {
+    let last_event_id = headers.get("last-event-id").map(|header| {
+        // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
+        let unknown_id = EventId {
             node: node.cluster.who.node,
             start: 0,
             seq: u64::MAX,
-        })
+        };
+        header
+            .to_str()
+            .ok()
+            .and_then(EventId::parse)
+            .unwrap_or(unknown_id)
     });
 
-    let events = node.timeline.new_events();
-    let beat = node.sampler.beat();
+    let new_events = node.timeline.new_events();
+    let heartbeat = node.sampler.beat();
     let stream = EventStream {
         node,
         caller,
-        after,
-        events,
-        beat,
+        last_event_id,
+        new_events,
+        heartbeat,
         follows,
-        begun: false,
-        ended: false,
+        has_started: false,
+        has_ended: false,
         _permit: permit,
     };
+
     let chunks = stream::unfold(stream, |mut stream| async {
         let chunk = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
@@ -110,18 +117,19 @@ pub async fn events(
 impl EventStream {
     /// Waits for the next chunk to send. Returns `None` at the end of the stream.
     async fn next(&mut self) -> Option<String> {
-        if self.ended {
+        if self.has_ended {
             return None;
         }
-        if self.begun {
+
+        if self.has_started {
             tokio::select! {
-                event = self.events.changed() => event.ok()?,
-                beat = self.beat.changed() => beat.ok()?,
+                event = self.new_events.changed() => event.ok()?,
+                heartbeat = self.heartbeat.changed() => heartbeat.ok()?,
                 () = self.node.stopping.begun() => return None,
             }
         }
 
-        self.ended = !self.follows;
+        self.has_ended = !self.follows;
         if !self
             .node
             .access
@@ -130,23 +138,25 @@ impl EventStream {
             return None;
         }
 
-        self.events.mark_unchanged();
+        self.new_events.mark_unchanged();
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun {
+        let mut chunk = if self.has_started {
             ": beat\n\n".to_owned()
         } else {
             format!("retry: {RECONNECT_DELAY_MS}\n\n")
         };
-        self.begun = true;
-        let following = self.node.timeline.events_after(self.after);
-        self.after = Some(following.last);
-        append_events(&following, &mut chunk);
+        self.has_started = true;
+
+        let batch = self.node.timeline.events_after(self.last_event_id);
+        self.last_event_id = Some(batch.last);
+        append_events(&batch, &mut chunk);
         Some(chunk)
     }
 }
 
-fn append_events(following: &Following, chunk: &mut String) {
-    if following.missed {
+/// Appends the batch in SSE format, after a `missed` event if earlier events are unavailable.
+fn append_events(batch: &Following, chunk: &mut String) {
+    if batch.missed {
         let text = "events before these are not known here: they are no longer retained, or came from another node or \
             from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";
         chunk.push_str(&format!(
@@ -154,7 +164,8 @@ fn append_events(following: &Following, chunk: &mut String) {
             json!({ "text": text })
         ));
     }
-    for event in &following.events {
+
+    for event in &batch.events {
         let data = serde_json::to_string(event).unwrap_or_default();
         chunk.push_str(&format!(
             "id: {}\nevent: {}\ndata: {data}\n\n",

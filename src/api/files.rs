@@ -127,6 +127,7 @@ impl FileView {
     }
 }
 
+/// Looks up a bucket of files. The error for a missing bucket explains how to create one.
 async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
     node.files.bucket(name).await.map_err(|error| {
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
@@ -148,12 +149,14 @@ async fn resolve_file(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
 }
 
 fn parse_if_match(headers: &HeaderMap) -> Precondition {
+    let etags = comma_separated(headers, "if-match");
     Precondition {
-        if_match: Some(comma_separated(headers, "if-match")).filter(|etags| !etags.is_empty()),
+        if_match: if etags.is_empty() { None } else { Some(etags) },
         if_absent: false,
     }
 }
 
+/// Parses the `If-Match` and `If-None-Match` headers of an upload or a deletion.
 pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
     let none_match = comma_separated(headers, "if-none-match");
     if none_match.iter().any(|etag| etag != "*") {
@@ -162,6 +165,7 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
             "a write takes `If-None-Match: *` only",
         ));
     }
+
     Ok(Precondition {
         if_absent: !none_match.is_empty(),
         ..parse_if_match(headers)
@@ -172,7 +176,8 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
 /// and 1864. A digest header without a supported algorithm is rejected.
 pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     let bad_digest =
-        |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
+        |reason: &str| Problem::bad_request("bad_digest", format!("{reason}; nothing was changed"));
+
     let mut sha256 = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256_PARAMETER])?.text("sha256")? {
         sha256.push(
@@ -180,21 +185,27 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
                 .ok_or_else(|| bad_digest("`sha256` must have 64 hexadecimal digits"))?,
         );
     }
-    for name in ["content-digest", "repr-digest"]
-        .into_iter()
-        .filter(|name| headers.contains_key(*name))
-    {
-        let read = |member: &String| {
-            codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?
-                .try_into()
-                .ok()
+
+    // These two headers are defined by RFC 9530.
+    for name in ["content-digest", "repr-digest"] {
+        if !headers.contains_key(name) {
+            continue;
+        }
+
+        let parse_sha256 = |member: &String| {
+            let (base64, _) = member.strip_prefix("sha-256=:")?.split_once(':')?;
+            codec::from_base64(base64)?.try_into().ok()
         };
-        let digest = comma_separated(headers, name).iter().rev().find_map(read);
+        let digest = comma_separated(headers, name)
+            .iter()
+            .rev()
+            .find_map(parse_sha256);
         sha256.push(digest.ok_or_else(|| {
             bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`"))
         })?);
     }
 
+    // The older headers are `Digest` (RFC 3230) and `Content-MD5` (RFC 1864).
     let legacy = comma_separated(headers, "digest");
     let values_of = |algorithm| {
         let pairs = legacy.iter().filter_map(|member| member.split_once('='));
@@ -205,6 +216,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
         )
     };
     let (legacy_sha256, legacy_md5) = (values_of("sha-256"), values_of("md5"));
+
     let unreadable = || {
         bad_digest(
             "the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64",
@@ -213,6 +225,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     if !legacy.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
         return Err(unreadable());
     }
+
     sha256.extend(decode_digests(&legacy_sha256).ok_or_else(unreadable)?);
     let mut md5 = decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat())
         .ok_or_else(unreadable)?;
@@ -222,6 +235,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     if sha256.len() > 1 || md5.len() > 1 {
         return Err(bad_digest("the request names different digests"));
     }
+
     Ok(UploadOptions {
         sha256: sha256.pop(),
         md5: md5.pop(),
@@ -229,6 +243,7 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     })
 }
 
+/// Decodes digests of `N` bytes each. Returns `None` if any of them is malformed.
 fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
     base64
         .iter()
@@ -238,6 +253,7 @@ fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::reject_content_range(headers)?;
+
     // Reject encoded uploads: a client would decode the download, so ranges and digests would not
     // match its bytes.
     if comma_separated(headers, "content-encoding")
@@ -253,10 +269,13 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
         ));
     }
 
-    let content_type = Some(headers::content_type(headers)?).filter(|given| !given.is_empty());
+    let mut content_type = headers::content_type(headers)?;
+    if content_type.is_empty() {
+        content_type.push_str("application/octet-stream");
+    }
     if content_type
-        .as_ref()
-        .is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data"))
+        .to_ascii_lowercase()
+        .starts_with("multipart/form-data")
     {
         let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; \
             nothing was changed";
@@ -268,7 +287,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
     }
 
     Ok(UploadOptions {
-        content_type: content_type.unwrap_or_else(|| "application/octet-stream".to_owned()),
+        content_type,
         size: body::announced(headers),
         precondition: precondition(headers)?,
         ..expected_digests(uri, headers)?
@@ -295,19 +314,18 @@ async fn upload(
         .begin_upload(&caller, file.clone(), options)
         .await?;
 
-    let old = node.file_changes.version_before(&caller, &file).await;
+    let previous_version = node.file_changes.version_before(&caller, &file).await;
     let version = upload
         .receive(body::stream(body, UPLOAD_STALL_TIMEOUT))
         .await?;
+
     node.file_changes
-        .record(&caller, &file, old, Some(&version))
+        .record(&caller, &file, previous_version, Some(&version))
         .await;
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
-    Ok((
-        [(header::ETAG, version.etag())],
-        Json(FileView::from_version(&file, version)),
-    )
-        .into_response())
+
+    let headers = [(header::ETAG, version.etag())];
+    Ok((headers, Json(FileView::from_version(&file, version))).into_response())
 }
 
 /// Records an operator's change, such as new firmware, in the audit. Changes by programs and
@@ -328,15 +346,19 @@ async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
+    // This route has no query parameters, so parsing only rejects unknown ones.
     parameter::parse(&uri, &[])?;
     let file = resolve_file(&node, &uri).await?;
-    let old = node.file_changes.version_before(&caller, &file).await;
+
+    let previous_version = node.file_changes.version_before(&caller, &file).await;
     let idempotency = headers::scoped_idempotency_key(&headers, Some(&caller))?;
     node.files
         .delete(&file, precondition(&headers)?, idempotency.as_deref())
         .await?;
 
-    node.file_changes.record(&caller, &file, old, None).await;
+    node.file_changes
+        .record(&caller, &file, previous_version, None)
+        .await;
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -347,14 +369,14 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let page = node.files.list(&bucket, range, limit).await?;
 
     let (next, next_b64) = page.next.map(lists::text_or_base64).unwrap_or_default();
-    let remark = OutcomeOverride::empty_if(page.files.is_empty());
+    let outcome_override = OutcomeOverride::empty_if(page.files.is_empty());
     let files = page
         .files
         .into_iter()
         .map(|(file, version)| FileView::from_version(&file, version))
         .collect();
     Ok((
-        remark,
+        outcome_override,
         Json(FileList {
             files,
             next,
@@ -424,7 +446,7 @@ fn describe_upload() -> OperationSpec {
         ),
     ];
 
-    let described =
+    let operation =
         describe_file().with_parameters(&parameters).with_responses(&describe::mutation().responses).with_responses(&[
             (200, "The file is on disk, and is the current version", Content::json::<FileView>()),
             (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
@@ -437,7 +459,7 @@ fn describe_upload() -> OperationSpec {
                 Content::Problem,
             ),
         ]);
-    described
+    operation
         .body(
             "application/octet-stream",
             describe::BYTES_SCHEMA,

@@ -131,22 +131,16 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
-    let is_new = node
-        .fleets
-        .put(
-            &caller,
-            &fleet_name(&uri)?,
-            &body::document(&node, &headers, body).await?,
-        )
-        .await?;
-    Ok((
-        if is_new {
-            StatusCode::CREATED
-        } else {
-            StatusCode::OK
-        },
-        show(State(node), uri).await?,
-    ))
+    let name = fleet_name(&uri)?;
+    let document: Document = body::document(&node, &headers, body).await?;
+    let is_new = node.fleets.put(&caller, &name, &document).await?;
+
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((status, show(State(node), uri).await?))
 }
 
 async fn remove(
@@ -166,20 +160,18 @@ async fn block_or_unblock(
     body: Body,
 ) -> Result<Json<FleetView>, Problem> {
     let DeviceIds { ids } = body::document(&node, &headers, body).await?;
+    let name = fleet_name(&uri)?;
+    let is_blocked = uri.path().ends_with("/block");
+
     node.fleets
-        .set_blocked(
-            &caller,
-            &fleet_name(&uri)?,
-            ids,
-            uri.path().ends_with("/block"),
-        )
+        .set_blocked(&caller, &name, ids, is_blocked)
         .await?;
     show(State(node), uri).await
 }
 
 async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
     let query = parameter::parse(&uri, &[AFTER_PARAMETER])?;
-    let (ids, more) = node
+    let (ids, has_more) = node
         .fleets
         .blocked(
             &fleet_name(&uri)?,
@@ -187,7 +179,8 @@ async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Blocked
             IDS_AT_ONCE,
         )
         .await?;
-    let next = if more { ids.last().cloned() } else { None };
+
+    let next = if has_more { ids.last().cloned() } else { None };
     Ok(Json(BlockedDevices { ids, next }))
 }
 
@@ -196,10 +189,12 @@ async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDe
         .fleets
         .device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?)
         .await?;
+
     let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
     node.devices
         .complete(std::slice::from_mut(&mut contact))
         .await;
+
     Ok(Json(DeviceDetails {
         device,
         contact: Some(contact),
@@ -218,9 +213,9 @@ async fn forget_device(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn describe_read<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
+fn describe_read<T: JsonSchema>(description: &'static str) -> OperationSpec {
     describe::from_responses(&[
-        (200, meaning, Content::json::<T>()),
+        (200, description, Content::json::<T>()),
         (400, "A name or a parameter is invalid", Content::Problem),
         (404, "There is no such fleet", Content::Problem),
     ])

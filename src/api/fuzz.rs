@@ -1,4 +1,4 @@
-//! The entry point of the fuzzer for a request's query and headers.
+//! Provides the fuzzer's entry point for a request's query and headers.
 
 use axum::http::{HeaderMap, Uri};
 
@@ -14,7 +14,7 @@ use crate::value::is_executable;
 pub fn parse_query_and_headers(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
         .and_then(|query| parse_write_options(&query, headers, Some(&Caller::anonymous(None))));
-    let _known = etag::is_known(headers, b"\"\"");
+    let _etag_matches = etag::is_known(headers, b"\"\"");
     let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
     let _condition = crate::files::precondition(headers);
     let _digest = crate::files::expected_digests(uri, headers);

@@ -14,6 +14,7 @@ pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
 /// Identifies an operation across retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
+/// Returns the header's value, if the header is present. Fails unless it is visible ASCII.
 pub(crate) fn text<'h>(
     headers: &'h HeaderMap,
     name: &HeaderName,
@@ -30,11 +31,13 @@ pub(crate) fn text<'h>(
 pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let content_type = text(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     check_content_type(content_type).map_err(NodeError::from)?;
+
     let coding = text(headers, &header::CONTENT_ENCODING)?.unwrap_or_default();
     coding::join(content_type, coding)
         .map_err(|error| Problem::bad_request("bad_header", error.to_string()))
 }
 
+/// Rejects a partial write, whose body would otherwise be stored as the whole value.
 pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(header::CONTENT_RANGE) {
         let detail =

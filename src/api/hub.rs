@@ -23,10 +23,10 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::hub::OfferKind;
 use ringfort_runtime::caller::Caller;
 
-const SEND: &str = "/v1/hub/requests/{request}/send";
-const DECLINE: &str = "/v1/hub/requests/{request}/decline";
-const CHECK: &str = "/v1/hub/offers/{kind}/check";
-const INSTALL: &str = "/v1/hub/offers/{kind}/install";
+const SEND_PATH: &str = "/v1/hub/requests/{request}/send";
+const DECLINE_PATH: &str = "/v1/hub/requests/{request}/decline";
+const CHECK_PATH: &str = "/v1/hub/offers/{kind}/check";
+const INSTALL_PATH: &str = "/v1/hub/offers/{kind}/install";
 const REQUEST_PARAM: Param = Param::from_pattern("/v1/hub/requests/{request}");
 const KIND_PARAM: Param = Param::from_pattern("/v1/hub/offers/{kind}");
 
@@ -85,7 +85,7 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
             Route::post(
-                SEND,
+                SEND_PATH,
                 Need::Operate,
                 "Send a bundle for the hub's request",
                 send,
@@ -95,7 +95,7 @@ pub(crate) fn routes() -> Routes {
                     .json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
             }),
             Route::post(
-                DECLINE,
+                DECLINE_PATH,
                 Need::Operate,
                 "Decline the hub's request for a bundle",
                 decline,
@@ -103,14 +103,14 @@ pub(crate) fn routes() -> Routes {
             .described(describe_decision)
             .without_body(),
             Route::post(
-                CHECK,
+                CHECK_PATH,
                 Need::Admin,
                 "Download and verify an offer, without installing it",
                 check,
             )
             .described(describe_offer),
             Route::post(
-                INSTALL,
+                INSTALL_PATH,
                 Need::Admin,
                 "Download, verify and install an offer",
                 install,
@@ -224,6 +224,7 @@ async fn install(
     take_offer(&node, &caller, request, Step::Install).await
 }
 
+/// Downloads and verifies the offer that the path names, and installs it if `step` requests that.
 async fn take_offer(
     node: &Node,
     caller: &Caller,
@@ -231,18 +232,17 @@ async fn take_offer(
     step: Step,
 ) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
-    let kind = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?);
-    let kind = kind.ok_or_else(|| {
-        Problem::new(
+    let Some(kind) = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?) else {
+        return Err(Problem::new(
             StatusCode::NOT_FOUND,
             "not_found",
             "an offer is a `release` or an `app`",
-        )
-    })?;
+        ));
+    };
 
     let OfferCondition { version, sha256 } = body::document(node, &parts.headers, body).await?;
-    let seen = (version.as_deref(), sha256.as_deref());
+    let expected = (version.as_deref(), sha256.as_deref());
     Ok(Json(
-        Box::pin(node.hub.take_offer(caller, kind, step, seen)).await?,
+        Box::pin(node.hub.take_offer(caller, kind, step, expected)).await?,
     ))
 }

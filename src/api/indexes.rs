@@ -1,4 +1,4 @@
-//! `/v1/buckets/{bucket}/indexes` manages secondary indexes on the fields of values.
+//! `/v1/buckets/{name}/indexes` manages secondary indexes on the fields of values.
 //! [`crate::lists`] queries them.
 
 use axum::body::Body;
@@ -103,6 +103,7 @@ async fn define(
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
     let (bucket, name) = bucket_and_index_names(&uri)?;
     let definition = body::document(&node, &headers, body).await?;
+
     let Defined { is_new, warnings } = node
         .indexes
         .put(&caller, &bucket, &name, definition)
@@ -111,14 +112,13 @@ async fn define(
         warnings,
         ..node.indexes.view(&bucket, &name).await?
     };
-    Ok((
-        if is_new {
-            StatusCode::CREATED
-        } else {
-            StatusCode::OK
-        },
-        Json(index),
-    ))
+
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((status, Json(index)))
 }
 
 async fn remove(

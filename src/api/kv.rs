@@ -128,12 +128,16 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     };
 
     if let Some(wait) = long_poll::wanted(&query, request.headers())? {
-        let is_plain = options == ReadOptions::default() && query.bytes("sibling").is_none();
+        // Only a read with default options can be long-polled. A wait from the `Prefer` header is
+        // optional, so other reads ignore it.
+        let has_default_options =
+            options == ReadOptions::default() && query.bytes("sibling").is_none();
         let headers = request.headers().clone();
         let is_required = query.bytes("wait").is_some();
         let caller = request.extensions().get::<Caller>().cloned();
+
         match caller {
-            Some(caller) if is_plain => {
+            Some(caller) if has_default_options => {
                 return Box::pin(changes::long_poll_key(
                     node,
                     caller,
@@ -157,6 +161,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     let Some(value) = found else {
         return Err(no_such_key());
     };
+
     let mut response = match query.number::<usize>("sibling")? {
         Some(number) => sibling_response(&value, number)?,
         None => read_response(&value, request.headers())?,
@@ -183,12 +188,13 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     let content_type = content_type(&parts.headers)?;
     reject_content_range(&parts.headers)?;
 
-    let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let received = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put {
         content_type,
-        body: Blob(whole.bytes.clone()),
+        body: Blob(received.bytes.clone()),
         ttl_ms: None,
     };
+
     match node.keys.put(&bucket, key.clone(), action, options).await {
         Ok(receipt) => {
             let mut response = receipt_response(&receipt);
@@ -199,13 +205,10 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
             }
             Ok(response)
         }
-        Err(refused @ NodeError::Refused(Refusal::TooManySiblings))
-            if parts
-                .extensions
-                .get()
-                .is_some_and(|caller| may_read(caller, &bucket, &key)) =>
+        Err(error @ NodeError::Refused(Refusal::TooManySiblings))
+            if may_read(parts.extensions.get(), &bucket, &key) =>
         {
-            Err(Box::pin(with_siblings(refused.into(), &node, &bucket, &key)).await)
+            Err(Box::pin(with_siblings(error.into(), &node, &bucket, &key)).await)
         }
         Err(error) => Err(error.into()),
     }
@@ -217,6 +220,7 @@ fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt)
         .unwrap_or_else(|error| unreachable!("a receipt is JSON: {error}"));
+
     let mut response = Response::new(Body::from(json));
     response.headers_mut().insert(
         header::CONTENT_TYPE,
@@ -227,8 +231,8 @@ fn receipt_response(receipt: &Receipt) -> Response {
 
 /// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only
 /// write access.
-fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
-    caller.may_at(Need::ReadValues, bucket, key)
+fn may_read(caller: Option<&Caller>, bucket: &str, key: &Key) -> bool {
+    caller.is_some_and(|caller| caller.may_at(Need::ReadValues, bucket, key))
 }
 
 /// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them.
@@ -247,6 +251,7 @@ pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<R
         request.headers(),
         request.extensions().get(),
     )?;
+
     Ok(Json(
         node.keys.put(&bucket, key, Action::Delete, options).await?,
     ))
@@ -266,7 +271,7 @@ pub(crate) fn parse_write_options(
     }
 
     let etags = text(headers, &header::IF_MATCH)?
-        .map(|list| list.split(',').map(|one| one.trim().to_owned()).collect());
+        .map(|list| list.split(',').map(|etag| etag.trim().to_owned()).collect());
     Ok(WriteOptions {
         context: text(headers, &CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
@@ -291,15 +296,13 @@ pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Pro
             .ok_or_else(|| Problem::bad_request("bad_parameter", "after_b64 is not base64"))?,
         (after, None) => after.unwrap_or_default().to_vec(),
     };
-    let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    Ok((
-        Range {
-            prefix,
-            after,
-            way: Way::Forward,
-        },
-        parse_limit(query, LIST_PAGE_MAX)?,
-    ))
+
+    let range = Range {
+        prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
+        after,
+        way: Way::Forward,
+    };
+    Ok((range, parse_limit(query, LIST_PAGE_MAX)?))
 }
 
 /// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.

@@ -33,14 +33,14 @@ pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
     for path in [ANY_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
-        for method in [
+        for new_route in [
             Route::get,
             Route::post,
             Route::put,
             Route::patch,
             Route::delete,
         ] {
-            let route = method(path, Need::AnyValues, SUMMARY, call)
+            let route = new_route(path, Need::AnyValues, SUMMARY, call)
                 .touching(Touches::Each)
                 .with_direct_handler(|node, request| Box::pin(call(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
@@ -100,61 +100,62 @@ async fn call(State(node): State<Node>, request: Request) -> Response {
     start_call(node, request).await.into_response()
 }
 
+/// Admits the request, reads its body and passes it to the app. The returned response is a
+/// placeholder, which is replaced once the handler has responded.
 async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
-    let mut admitted = node.app.admit(&caller, &head);
-    if matches!(admitted, Err(CallError::NotRunning)) {
-        admitted = Box::pin(node.app.wait_until_running())
+
+    let mut admission = node.app.admit(&caller, &head);
+    if matches!(admission, Err(CallError::NotRunning)) {
+        admission = Box::pin(node.app.wait_until_running())
             .await
             .and_then(|()| node.app.admit(&caller, &head));
     }
+    let bytes_max = admission.map_err(call_error_to_problem)?;
 
-    let bytes_max = admitted.map_err(call_error_to_problem)?;
-    let sent = body::whole(&node, &head.headers, body, bytes_max).await?;
-    let body =
-        content_coding::decode(&mut head.headers, sent.bytes, bytes_max).map_err(|error| {
-            let detail = format!("the body cannot be read: {error}; nothing was changed");
-            match error {
-                CodingError::TooLarge => body::too_large(bytes_max),
-                CodingError::Unsupported(_) => {
-                    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail)
-                }
-                CodingError::Damaged(_) => Problem::bad_request("bad_encoding", detail),
-            }
-        })?;
-    let policy = head.extensions.remove::<PagePolicy>();
+    let encoded = body::whole(&node, &head.headers, body, bytes_max).await?;
+    let body = content_coding::decode(&mut head.headers, encoded.bytes, bytes_max)
+        .map_err(|error| coding_error_to_problem(&error, bytes_max))?;
 
-    // Behind a proxy, a page's redirects must lead back to the proxy.
-    let origin = policy
-        .as_ref()
-        .and_then(|_| node.configuration.now().web.url.clone());
-    let url = origin.unwrap_or_else(|| host::origin(&node, &head))
+    // Only requests on the web port have a page policy. Behind a proxy, a page's redirects must
+    // lead back to the proxy.
+    let page_policy = head.extensions.remove::<PagePolicy>();
+    let public_origin = if page_policy.is_some() {
+        node.configuration.now().web.url.clone()
+    } else {
+        None
+    };
+    let url = public_origin.unwrap_or_else(|| host::origin(&node, &head))
         + head
             .uri
             .path_and_query()
             .map_or(APP_PREFIX, |path| path.as_str());
 
-    // Without its signature, the payload of a token is no credential.
-    let token = caller
-        .device
-        .as_ref()
-        .and_then(|_| peer::token(&head.headers));
+    // The app receives only the payload of a device's token. Without the signature, the payload
+    // cannot be used as a credential.
+    let token = if caller.device.is_some() {
+        peer::token(&head.headers)
+    } else {
+        None
+    };
     let claims = token
         .as_ref()
         .and_then(|token| token.split('.').nth(1))
         .unwrap_or_default();
-    let response = node
+
+    let pending_response = node
         .app
         .fetch(&caller, &head, url, body, claims)
         .map_err(call_error_to_problem)?;
 
     // A slow app must not hold the admission slots that key-value requests need.
     Ok(long_poll::without_slot(Box::pin(async move {
-        let mut response = match response.await {
+        let mut response = match pending_response.await {
             Ok(response) => response,
             Err(error) => return call_error_to_problem(error).into_response(),
         };
+
         if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
             return Box::pin(served::respond(
                 node,
@@ -167,18 +168,30 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
             .into_response();
         }
 
-        // On any other port the app shares the console's origin.
-        match policy {
+        // On all ports but the web port the app shares the console's origin, so browsers must not
+        // execute its responses there.
+        match page_policy {
             Some(PagePolicy(policy)) => {
-                _ = response
+                response
                     .headers_mut()
                     .entry(header::CONTENT_SECURITY_POLICY)
-                    .or_insert(policy)
+                    .or_insert(policy);
             }
             None => value::forbid_execution(response.headers_mut()),
         }
         response.map(Body::from)
     })))
+}
+
+fn coding_error_to_problem(error: &CodingError, bytes_max: usize) -> Problem {
+    let detail = format!("the body cannot be read: {error}; nothing was changed");
+    match error {
+        CodingError::TooLarge => body::too_large(bytes_max),
+        CodingError::Unsupported(_) => {
+            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail)
+        }
+        CodingError::Damaged(_) => Problem::bad_request("bad_encoding", detail),
+    }
 }
 
 /// Converts a failed call to a problem document. The app's error text is left out, because it may
@@ -188,23 +201,23 @@ fn call_error_to_problem(error: CallError) -> Problem {
         retry_after_s: Some(1),
         ..problem
     };
-    let unavailable = |why: &str| {
+    let unavailable = |reason: &str| {
         let problem = Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "app_unavailable",
-            format!("{why}; nothing was changed; try again"),
+            format!("{reason}; nothing was changed; try again"),
         );
         Problem {
             outcome: Some("failed"),
             ..retryable(problem)
         }
     };
-    let unfinished = |status, code, why: &str| Problem {
+    let unfinished = |status, code, reason: &str| Problem {
         outcome: Some("unknown"),
         ..Problem::new(
             status,
             code,
-            format!("{why}; what it had written until then stays"),
+            format!("{reason}; what it had written until then stays"),
         )
     };
 
@@ -220,11 +233,11 @@ fn call_error_to_problem(error: CallError) -> Problem {
             unavailable("the app has too many calls")
         }
         CallError::Barred => {
-            let why =
+            let detail =
                 "an earlier call of this client broke a limit of the app; nothing was changed";
             Problem {
                 retry_after_s: DEVICE_BAN_DURATION.as_secs().try_into().ok(),
-                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", why)
+                ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", detail)
             }
         }
         CallError::Interrupted => unavailable("the app's process ended"),

@@ -1,4 +1,4 @@
-//! Routes that call, wake and show one stored object of the app. App code reaches them through
+//! These routes call, wake and show one stored object of the app. App code calls an object through
 //! `ctx.call`. The object's id is not in the path, because clients and proxies would normalize its
 //! dots and slashes.
 //!
@@ -121,8 +121,8 @@ pub struct MethodResult {
     pub result: Box<RawValue>,
 }
 
-fn with_error_responses(described: OperationSpec) -> OperationSpec {
-    described.with_responses(&[
+fn with_error_responses(operation: OperationSpec) -> OperationSpec {
+    operation.with_responses(&[
         (400, "The request or its id cannot be read", Content::Problem),
         (404, "There is no such app, class, method or object", Content::Problem),
         (
@@ -166,19 +166,14 @@ async fn call(
             .await?
             .bytes,
     )?;
+
     let trigger = Trigger::Call {
         method,
         argument: argument.map(|json| json.get().to_owned()),
         once,
     };
-    Ok(run_object_turn(
-        node,
-        caller,
-        ObjectName { class, id },
-        trigger,
-        parts.extensions.remove(),
-    )
-    .await)
+    let job = parts.extensions.remove();
+    Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, job).await)
 }
 
 async fn wake(
@@ -200,31 +195,30 @@ async fn run_object_turn(
     trigger: Trigger,
     job: Option<Arc<JobRun>>,
 ) -> Response {
-    let has_slot = !caller.is_app();
+    let holds_admission_slot = !caller.is_app();
     let response = Box::pin(async move {
         let result = match job {
-            Some(run) => {
+            Some(job) => {
                 Box::pin(
                     node.objects
-                        .call_from_job(&run, &caller, class, id, trigger),
+                        .call_from_job(&job, &caller, class, id, trigger),
                 )
                 .await
             }
             None => node.objects.call(&caller, class, id, trigger).await,
         };
-        result
-            .map_err(Problem::from)
-            .map(|json| {
-                (
-                    [(header::CONTENT_TYPE, "application/json")],
-                    format!(r#"{{"result":{json}}}"#),
-                )
-            })
-            .into_response()
+
+        match result {
+            Ok(json) => {
+                let headers = [(header::CONTENT_TYPE, "application/json")];
+                (headers, format!(r#"{{"result":{json}}}"#)).into_response()
+            }
+            Err(error) => Problem::from(error).into_response(),
+        }
     });
 
     // A busy object must not hold the admission slots that key-value requests need.
-    if has_slot {
+    if holds_admission_slot {
         long_poll::without_slot(response)
     } else {
         response.await
@@ -237,8 +231,9 @@ async fn show(
     uri: Uri,
 ) -> Result<Json<ObjectView>, Problem> {
     let query = parameter::parse(&uri, OBJECT_PARAMETERS)?;
-    let named = query.text("class")?.zip(query.text("id")?);
-    let (class, id) =
-        named.ok_or_else(|| Problem::bad_request("bad_query", "give `class` and `id`"))?;
+    let (Some(class), Some(id)) = (query.text("class")?, query.text("id")?) else {
+        return Err(Problem::bad_request("bad_query", "give `class` and `id`"));
+    };
+
     Ok(Json(node.objects.view(&caller, class, id).await?))
 }

@@ -1,5 +1,5 @@
-//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns one; `GET /v1/app` lists
-//! their names.
+//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns a secret's value, and
+//! `GET /v1/app` lists only the names.
 
 use axum::Extension;
 use axum::body::Body;
@@ -57,13 +57,8 @@ async fn set(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let SetSecretRequest { value } = body::document(&node, &headers, body).await?;
-    secrets::set(
-        &node.control,
-        &caller,
-        &NAME_PARAM.extract(&uri)?,
-        Some(value),
-    )
-    .await?;
+    let name = NAME_PARAM.extract(&uri)?;
+    secrets::set(&node.control, &caller, &name, Some(value)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,5 +1,5 @@
 //! Streams the changes or the file that a handler has chosen with `ctx.live` or `ctx.file`. The
-//! call has ended by then.
+//! handler has already returned when the stream starts.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -17,13 +17,16 @@ use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// The handler's headers that stay. Any other could make an uploaded file run as a page.
-const KEPT_HEADERS: [HeaderName; 3] = [
+/// The headers that are copied from the handler's response. Any other header could make an uploaded
+/// file run as a page.
+const FORWARDED_HEADERS: [HeaderName; 3] = [
     header::CACHE_CONTROL,
     header::CONTENT_DISPOSITION,
     HeaderName::from_static("ringfort-app"),
 ];
 
+/// Responds with the change stream or file that `body` selects. `app_headers` are the headers of
+/// the handler's own response.
 pub(super) async fn respond(
     node: Node,
     caller: Caller,
@@ -32,7 +35,9 @@ pub(super) async fn respond(
     app_headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     let mut response = match body {
-        ServedBody::Live { bucket, prefix } => live(node, caller, &request, bucket, prefix).await?,
+        ServedBody::Live { bucket, prefix } => {
+            stream_changes(node, caller, &request, bucket, prefix).await?
+        }
         ServedBody::File { bucket, key } => {
             let file = node
                 .files
@@ -46,6 +51,7 @@ pub(super) async fn respond(
                 method: request.method,
                 headers: request.headers,
             };
+
             let mut response = download.respond_now().await?;
             response.headers_mut().insert(
                 header::CACHE_CONTROL,
@@ -56,15 +62,16 @@ pub(super) async fn respond(
     };
 
     if response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED {
-        let kept = KEPT_HEADERS
-            .into_iter()
-            .filter_map(|name| Some((app_headers.get(&name)?.clone(), name)));
-        kept.for_each(|(value, name)| drop(response.headers_mut().insert(name, value)));
+        for name in FORWARDED_HEADERS {
+            if let Some(value) = app_headers.get(&name) {
+                response.headers_mut().insert(name, value.clone());
+            }
+        }
     }
     Ok(response)
 }
 
-async fn live(
+async fn stream_changes(
     node: Node,
     caller: Caller,
     request: &Parts,
@@ -80,14 +87,15 @@ async fn live(
         ));
     }
 
-    let after = request
+    let last_event_id = request
         .headers
         .get("last-event-id")
         .and_then(|id| EventId::parse(id.to_str().ok()?));
     let subscription = node
         .watches
-        .subscribe(&caller, &bucket, prefix, after)
+        .subscribe(&caller, &bucket, prefix, last_event_id)
         .await?;
+
     let source = change_stream::Keys {
         subscription,
         with_values: true,

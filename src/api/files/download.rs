@@ -60,13 +60,14 @@ pub(super) async fn read(
     let Some(wait) = wait else {
         return request.respond_now().await;
     };
+
     match request
         .node
         .watches
         .waiter(&request.caller, &bucket, request.file.key())
         .await
     {
-        Ok(waiter) => Box::pin(request.poll(&bucket, waiter, wait)).await,
+        Ok(waiter) => Box::pin(request.long_poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
         // The wait came from a `Prefer` header, which a server may ignore.
         Err(_) => request.respond_now().await,
@@ -75,10 +76,12 @@ pub(super) async fn read(
 
 /// Decodes a file's metadata row, and returns the current version if there is one.
 fn current_version(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
-    Ok(files::decode_stored_row(row.and_then(|row| row.object.live(row.now_ms).next()))?.current)
+    let sibling = row.and_then(|row| row.object.live(row.now_ms).next());
+    Ok(files::decode_stored_row(sibling)?.current)
 }
 
 impl FileRequest {
+    /// Responds with the current version, without waiting for a change.
     pub(crate) async fn respond_now(&self) -> Result<Response, Problem> {
         self.respond(self.node.files.current_version(&self.file).await?)
             .await
@@ -87,22 +90,24 @@ impl FileRequest {
     /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that
     /// header is current.
     fn client_is_current(&self, version: Option<&Version>) -> bool {
-        version.map_or(
-            !self.headers.contains_key(header::IF_NONE_MATCH),
-            |version| etag::is_known(&self.headers, version.etag().as_bytes()),
-        )
+        match version {
+            Some(version) => etag::is_known(&self.headers, version.etag().as_bytes()),
+            None => !self.headers.contains_key(header::IF_NONE_MATCH),
+        }
     }
 
-    async fn poll(
+    /// Responds at once if the client is out of date. Otherwise, waits up to `wait` for another
+    /// version of the file.
+    async fn long_poll(
         self,
         bucket: &str,
         mut waiter: Waiter,
         wait: Duration,
     ) -> Result<Response, Problem> {
         let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
-        let known = current_version(row.as_ref())?;
-        let immediate_response = self.respond(known.clone()).await?;
-        if !self.client_is_current(known.as_ref()) {
+        let initial_version = current_version(row.as_ref())?;
+        let immediate_response = self.respond(initial_version.clone()).await?;
+        if !self.client_is_current(initial_version.as_ref()) {
             return Ok(immediate_response);
         }
 
@@ -122,12 +127,16 @@ impl FileRequest {
                         }
                     }
                 };
+
                 let version = tokio::select! {
                     changed = tokio::time::timeout(wait, changed) => match changed {
                         Ok(changed) => changed?,
                         Err(_elapsed) => self.node.files.current_version(&self.file).await?,
                     },
-                    dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
+                    dismissed = self.node.watches.dismissed(&self.caller) => {
+                        dismissed?;
+                        initial_version
+                    }
                 };
 
                 self.node.control.recheck_access(&self.caller)?;
@@ -146,6 +155,7 @@ impl FileRequest {
             )
             .into_response());
         };
+
         parse_if_match(&self.headers)
             .check(Some(&version))
             .map_err(files::refusal_to_error)?;
@@ -162,12 +172,14 @@ impl FileRequest {
                 response
             }
         };
+
         response
             .headers_mut()
             .insert(header::ETAG, header_value(&etag));
         Ok(response)
     }
 
+    /// Builds the response that carries the byte range `bytes`. A `HEAD` request gets only headers.
     async fn content_response(
         &self,
         version: Version,
@@ -176,12 +188,14 @@ impl FileRequest {
         let mut response =
             value::non_executable_response(&version.content_type, "", &Blob::default());
         range::advertise(&mut response);
+
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_LENGTH, (bytes.end - bytes.start).into());
         headers.insert("repr-digest", header_value(&format!("sha-256=:{digest}:")));
         // aria2 knows only this older form (RFC 3230), and checks a download against it.
         headers.insert("digest", header_value(&format!("SHA-256={digest}")));
+
         if self.method == Method::HEAD {
             return Ok(response);
         }
