@@ -77,7 +77,7 @@ pub struct ListRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
     // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row
-    // again as a `EncodedValue`.
+    // again as an `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<EncodedValue>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -86,30 +86,34 @@ pub struct ListRow {
 
 /// Returns `(text, None)` if the bytes are UTF-8, and otherwise `(None, base64)`.
 pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
-    String::from_utf8(bytes).map_or_else(
-        |bytes| (None, Some(codec::base64(bytes.as_bytes()))),
-        |text| (Some(text), None),
-    )
+    match String::from_utf8(bytes) {
+        Ok(text) => (Some(text), None),
+        Err(error) => (None, Some(codec::base64(error.as_bytes()))),
+    }
 }
 
+/// Builds the row of one key. A single value goes into `value`, and concurrent values go into
+/// `siblings`.
 fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
     let mut values = object
         .iter()
-        .flat_map(|it| &it.siblings)
-        .filter_map(|it| EncodedValue::for_listing(it, now_ms));
+        .flat_map(|object| &object.siblings)
+        .filter_map(|sibling| EncodedValue::for_listing(sibling, now_ms));
     let (value, siblings) = match (values.next(), values.next()) {
         (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
         (only, _) => (only, Vec::new()),
     };
 
     let (key, key_b64) = text_or_base64(key);
-    let etag = object.map(|it| it.etag(now_ms));
-    let expires_ms = object.and_then(|it| {
-        it.live(now_ms)
+    let etag = object.map(|object| object.etag(now_ms));
+    let expires_ms = object.and_then(|object| {
+        object
+            .live(now_ms)
             .filter_map(|sibling| sibling.expires_ms)
             .min()
     });
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
+
     ListRow {
         key,
         key_b64,
@@ -125,6 +129,7 @@ fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_m
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
+
     // Take the time before the read, so that no value expires between being read and being
     // rendered.
     let now_ms = WallTime::now().as_millis();
@@ -149,12 +154,11 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let has_cursor = ["after", "after_b64"]
         .iter()
         .any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
+    let empty_result = if has_cursor { NOTHING_NEW } else { EMPTY };
     let index = query.text("index")?;
-    let remark = OutcomeOverride {
+    let outcome = OutcomeOverride {
         activity: index.map(|_| "queries"),
-        result: rows
-            .is_empty()
-            .then_some(if has_cursor { NOTHING_NEW } else { EMPTY }),
+        result: rows.is_empty().then_some(empty_result),
         detail: index
             .map(|name| format!("(index `{name}`)"))
             .unwrap_or_default(),
@@ -162,7 +166,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 
     let json = page::write(rows, (next, next_b64), now_ms);
     Ok((
-        Extension(remark),
+        Extension(outcome),
         [(
             header::CONTENT_TYPE,
             HeaderValue::from_static("application/json"),
@@ -181,6 +185,7 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, 
 
     let (mut range, limit) = kv::parse_range_and_limit(query)?;
     if query.flag("reverse")? {
+        // Without a cursor, a descending list starts at a position above every valid key.
         let after = if range.after.is_empty() {
             vec![u8::MAX; KEY_BYTES_MAX + 1]
         } else {
@@ -213,15 +218,16 @@ fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem
             "with an `index`, `after` is the `next` of the page before",
         )
     };
-    let cursor = |text| {
-        codec::from_base64url(text)
-            .filter(|it| it.len() <= POSITION_BYTES_MAX && index::key_of(it).is_some())
+    let decode_cursor = |text| {
+        codec::from_base64url(text).filter(|position| {
+            position.len() <= POSITION_BYTES_MAX && index::key_of(position).is_some()
+        })
     };
-    let after = query
-        .text("after")?
-        .filter(|text| !text.is_empty())
-        .map(|text| cursor(text).ok_or_else(bad_cursor))
-        .transpose()?;
+    let after = match query.text("after")? {
+        None | Some("") => None,
+        Some(text) => Some(decode_cursor(text).ok_or_else(bad_cursor)?),
+    };
+
     if query.bytes("after_b64").is_some() {
         return Err(bad_cursor());
     }

@@ -36,6 +36,8 @@ use ringfort_runtime::caller::Caller;
 
 /// How often the nodes are polled for new lines while a client follows the log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a client waits before it reconnects to a closed event stream.
+const RECONNECT_DELAY_MS: u32 = 2000;
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -90,13 +92,11 @@ pub struct SetLogLevelResponse {
     pub refused: Vec<SilentNode>,
 }
 
+/// The data of a `silent` event, which lists the nodes that do not respond.
 #[derive(Serialize, Deserialize)]
 pub struct UnresponsiveNodesEvent {
     pub silent: Vec<SilentView>,
 }
-
-/// How long a client waits before it connects again, in milliseconds.
-const RECONNECT_DELAY_MS: u32 = 2000;
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -111,12 +111,14 @@ pub struct SetLogLevelRequest {
     pub node: Option<Value>,
 }
 
+/// The state of one client that follows the log.
 struct LogStream {
     node: Node,
     caller: Caller,
     follower: Follower,
-    begun: bool,
-    silent: Vec<SilentView>,
+    has_started: bool,
+    /// The nodes in the latest `silent` event. The event is sent again only if they change.
+    unresponsive_nodes: Vec<SilentView>,
     _permit: Permit,
 }
 
@@ -136,23 +138,28 @@ pub async fn show(
     if parsed.flag("follow")? {
         return follow(node, caller, &headers, log_query);
     }
+
     let page = node.log_search.page(&log_query).await.map_err(bad_search)?;
     Ok(Json(page).into_response())
 }
 
+/// Streams new log lines as server-sent events, resuming after `Last-Event-ID` if it is given.
 fn follow(
     node: Node,
     caller: Caller,
     headers: &HeaderMap,
     log_query: LogQuery,
 ) -> Result<Response, Problem> {
+    // Validate the search now, while the response can still be a 400.
     Filter::new(log_query.search.clone(), log_query.after, log_query.before).map_err(bad_search)?;
-    let last = headers
+
+    let last_event_key = headers
         .get("last-event-id")
         .and_then(|id| Key::parse(id.to_str().ok()?));
+
     let permit = node.permits.enter_events(&caller)?;
     let follower = Follower::new(LogQuery {
-        after: last.or(log_query.after),
+        after: last_event_key.or(log_query.after),
         before: None,
         ..log_query
     });
@@ -160,8 +167,8 @@ fn follow(
         node,
         caller,
         follower,
-        begun: false,
-        silent: Vec::new(),
+        has_started: false,
+        unresponsive_nodes: Vec::new(),
         _permit: permit,
     };
 
@@ -173,13 +180,15 @@ fn follow(
 }
 
 impl LogStream {
+    /// Returns the next chunk of events, or `None` once the node stops or the caller loses access.
     async fn next(&mut self) -> Option<String> {
-        if self.begun {
+        if self.has_started {
             tokio::select! {
                 () = tokio::time::sleep(FOLLOW_POLL_INTERVAL) => {}
                 () = self.node.stopping.begun() => return None,
             }
         }
+
         if !self
             .node
             .access
@@ -190,24 +199,25 @@ impl LogStream {
 
         let page = self.follower.next(&self.node.log_search).await;
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun {
+        let mut chunk = if self.has_started {
             ": beat\n\n".to_owned()
         } else {
             format!("retry: {RECONNECT_DELAY_MS}\n\n")
         };
-        self.begun = true;
+        self.has_started = true;
         self.append_events(&page, &mut chunk);
         Some(chunk)
     }
 
     fn append_events(&mut self, page: &LogPage, chunk: &mut String) {
-        if page.silent != self.silent {
-            self.silent.clone_from(&page.silent);
+        if page.silent != self.unresponsive_nodes {
+            self.unresponsive_nodes.clone_from(&page.silent);
             let data = json!(UnresponsiveNodesEvent {
                 silent: page.silent.clone()
             });
             chunk.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
+
         for line in &page.lines {
             let data = serde_json::to_string(line).unwrap_or_default();
             chunk.push_str(&format!(
@@ -224,15 +234,16 @@ pub async fn set_level(
     request: Request,
 ) -> Result<Json<SetLogLevelResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let document: SetLogLevelRequest = body::document(&node, &parts.headers, body).await?;
-    let level = Level::parse(&document.level).ok_or_else(|| {
+    let change: SetLogLevelRequest = body::document(&node, &parts.headers, body).await?;
+    let level = Level::parse(&change.level).ok_or_else(|| {
         Problem::unprocessable(
             "out_of_range",
             "level: one of error, warn, info, debug and trace; nothing was changed",
         )
     })?;
-    let for_ms = query::ttl_ms("for", &document.lasts)?;
-    let node_name = match &document.node {
+    let for_ms = query::ttl_ms("for", &change.lasts)?;
+
+    let node_name = match &change.node {
         None | Some(Value::Null) => None,
         Some(Value::String(name)) => Some(name.clone()),
         Some(other) => Some(other.to_string()),
@@ -241,15 +252,15 @@ pub async fn set_level(
 
     tracing::info!(
         caller = &*caller.name,
-        part = document.target,
+        part = change.target,
         level = level.name(),
         "a level is to be changed"
     );
-    let refused = node
+    let result = node
         .log_search
-        .set_level(&caller, target_node, &document.target, level, for_ms)
+        .set_level(&caller, target_node, &change.target, level, for_ms)
         .await;
-    let refused = refused.map_err(|error| match error {
+    let refused = result.map_err(|error| match error {
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
         LevelOrderError::Node(error) => error.into(),
     })?;
@@ -259,7 +270,7 @@ pub async fn set_level(
         .map(|(node, reason)| SilentNode { node, reason })
         .collect();
     Ok(Json(SetLogLevelResponse {
-        target: document.target,
+        target: change.target,
         level,
         for_ms,
         refused,

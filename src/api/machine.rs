@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_http::body;
@@ -27,36 +27,35 @@ const CERTIFICATE_PATH: &str = "/v1/certificate";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(CERTIFICATE_PATH, Need::Admin, "Upload an HTTPS certificate for this machine", upload).described(
-                || {
-                    let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
-                    describe::create_or_update::<UploadCertificateRequest, CertificateView>(example).without_statuses(&[201, 404])
-                },
-            ),
-            Route::delete(CERTIFICATE_PATH, Need::Admin, "Remove the uploaded certificate of this machine", remove)
-                .described(describe::removal),
+            Route::put(
+                CERTIFICATE_PATH,
+                Need::Admin,
+                "Upload an HTTPS certificate for this machine",
+                upload,
+            )
+            .described(describe_upload),
+            Route::delete(
+                CERTIFICATE_PATH,
+                Need::Admin,
+                "Remove the uploaded certificate of this machine",
+                remove,
+            )
+            .described(describe::removal),
             Route::post(
                 "/v1/members/{id}/restart",
                 Need::Operate,
                 "Restart a machine if it can be spared",
                 restart,
             )
-            .described(|| {
-                describe::from_responses(&[
-                    (204, "The restart has begun", Content::Nothing),
-                    (400, "The name is invalid", Content::Problem),
-                    (404, "There is no such machine", Content::Problem),
-                    (
-                        409,
-                        "Requests would fail without the machine, an update is running, or it could not start again",
-                        Content::Problem,
-                    ),
-                    (504, "The machine is not restarting, but the audit may record the request", Content::Problem),
-                ])
-            })
+            .described(describe_restart)
             .without_body(),
         ],
-        in_path: vec![parameter::path("id", "The number or name of the machine", ParameterType::Text, "7")],
+        in_path: vec![parameter::path(
+            "id",
+            "The number or name of the machine",
+            ParameterType::Text,
+            "7",
+        )],
     }
 }
 
@@ -76,11 +75,11 @@ async fn upload(
 ) -> Result<Json<CertificateView>, Problem> {
     let UploadCertificateRequest { certificate, key } =
         body::document(&node, &headers, body).await?;
-    Ok(Json(
-        node.uploads
-            .put(&caller, certificate.as_bytes(), key.as_bytes())
-            .await?,
-    ))
+    let view = node
+        .uploads
+        .put(&caller, certificate.as_bytes(), key.as_bytes())
+        .await?;
+    Ok(Json(view))
 }
 
 async fn remove(
@@ -96,11 +95,31 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.restarts
-        .restart_node(
-            &caller,
-            node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?,
-        )
-        .await?;
+    let machine = node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?;
+    node.restarts.restart_node(&caller, machine).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+fn describe_upload() -> OperationSpec {
+    let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
+    describe::create_or_update::<UploadCertificateRequest, CertificateView>(example)
+        .without_statuses(&[201, 404])
+}
+
+fn describe_restart() -> OperationSpec {
+    describe::from_responses(&[
+        (204, "The restart has begun", Content::Nothing),
+        (400, "The name is invalid", Content::Problem),
+        (404, "There is no such machine", Content::Problem),
+        (
+            409,
+            "Requests would fail without the machine, an update is running, or it could not start again",
+            Content::Problem,
+        ),
+        (
+            504,
+            "The machine is not restarting, but the audit may record the request",
+            Content::Problem,
+        ),
+    ])
 }

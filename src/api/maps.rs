@@ -1,4 +1,4 @@
-//! `PATCH /v1/kv/{bucket}/{key}`: changes fields of a record in a `map` bucket.
+//! `PATCH /v1/kv/{bucket}/{key}` changes fields of a record in a `map` bucket.
 
 use std::collections::BTreeMap;
 
@@ -69,14 +69,13 @@ pub(crate) fn routes() -> Routes {
 /// Parses a patch according to its content type. An unknown type is read as field operations,
 /// because `curl -d` sends the content type of a form.
 pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
-    let patch = match content_type
+    let media_type = content_type
         .split(';')
         .next()
         .unwrap_or_default()
         .trim()
-        .to_ascii_lowercase()
-        .as_str()
-    {
+        .to_ascii_lowercase();
+    let patch = match media_type.as_str() {
         MERGE_PATCH => Patch::of_merge_patch(body),
         "application/json-patch+json" => Err(format!(
             "JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}"
@@ -95,11 +94,10 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
         parts.extensions.get(),
     )?;
 
-    let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let action = parse_patch(
-        headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(),
-        &whole.bytes,
-    )?;
+    let payload = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let content_type = headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let action = parse_patch(content_type, &payload.bytes)?;
+
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.check_bounds(&action, &bucket, &key)?;
     }
@@ -109,7 +107,7 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
 fn describe_patch() -> OperationSpec {
     let operations =
         json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
-    let described = kv::describe_write_responses()
+    let spec = kv::describe_write_responses()
         .with_parameters(PARAMETERS)
         .without_statuses(&[412, 428, 429])
         .with_responses(&[
@@ -125,14 +123,16 @@ fn describe_patch() -> OperationSpec {
                 Content::Problem,
             ),
         ]);
+
     let merge_patch = json!({ "name": "Ann", "nickname": null });
-    described.json_body::<RecordPatch>(operations).body(
+    spec.json_body::<RecordPatch>(operations).body(
         MERGE_PATCH,
         describe::schema::<Map<String, Value>>(),
         merge_patch,
     )
 }
 
+// `RecordPatch` and `FieldOperation` exist only to generate the schema of the request body.
 #[derive(JsonSchema)]
 #[expect(
     dead_code,

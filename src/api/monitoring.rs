@@ -1,10 +1,10 @@
-//! Routes that show how well the cluster serves its clients: outcomes, refused requests,
-//! availability, and the SNMP MIB.
+//! These routes show how well the cluster serves its clients: the overall verdict, request outcomes
+//! and load, refused requests, and availability. One more route serves the SNMP MIB.
 
 use axum::extract::State;
 use axum::{Extension, Json};
 
-use crate::describe::{self, Content};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_diagnostics::availability::AvailabilityView;
@@ -21,23 +21,52 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/verdict", Need::Observe, "Get whether the site works for its callers", verdict)
-                .described(|| describe::ok::<Verdict>("The verdict of the overview and of `ringfort status`")),
-            Route::get("/v1/outcomes", Need::Observe, "Get request outcomes and their lasting changes", outcomes)
-                .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
-            Route::get("/v1/requests", Need::Observe, "Get slow requests, busy keys and pool usage", request_load)
-                .described(|| describe::ok::<LoadView>("The load on all machines")),
-            Route::get("/v1/refused", Need::Observe, "Count refused requests by code, token and bucket", list_refusals)
-                .described(|| describe::ok::<RefusalsView>("Counts from all machines, each since it started")),
-            Route::get("/v1/availability", Need::Observe, "Get the cluster's availability", availability).described(
-                || {
-                    describe::ok::<AvailabilityView>(
-                        "The share of 30 days in which all data was readable and writable, and the latest outages",
-                    )
-                },
-            ),
-            Route::get("/v1/snmp/mib", Need::Observe, "Download this release's SNMP MIB", async || snmp::MIB)
-                .described(|| describe::from_responses(&[(200, "RINGFORT-MIB", Content::Text)])),
+            Route::get(
+                "/v1/verdict",
+                Need::Observe,
+                "Get whether the site works for its callers",
+                verdict,
+            )
+            .described(|| {
+                describe::ok::<Verdict>("The verdict of the overview and of `ringfort status`")
+            }),
+            Route::get(
+                "/v1/outcomes",
+                Need::Observe,
+                "Get request outcomes and their lasting changes",
+                outcomes,
+            )
+            .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
+            Route::get(
+                "/v1/requests",
+                Need::Observe,
+                "Get slow requests, busy keys and pool usage",
+                request_load,
+            )
+            .described(|| describe::ok::<LoadView>("The load on all machines")),
+            Route::get(
+                "/v1/refused",
+                Need::Observe,
+                "Count refused requests by code, token and bucket",
+                list_refusals,
+            )
+            .described(|| {
+                describe::ok::<RefusalsView>("Counts from all machines, each since it started")
+            }),
+            Route::get(
+                "/v1/availability",
+                Need::Observe,
+                "Get the cluster's availability",
+                availability,
+            )
+            .described(describe_availability),
+            Route::get(
+                "/v1/snmp/mib",
+                Need::Observe,
+                "Download this release's SNMP MIB",
+                async || snmp::MIB,
+            )
+            .described(|| describe::from_responses(&[(200, "RINGFORT-MIB", Content::Text)])),
         ],
         in_path: Vec::new(),
     }
@@ -64,4 +93,10 @@ async fn request_load(
     Extension(caller): Extension<Caller>,
 ) -> Json<LoadView> {
     Json(node.trends.load(&caller).await)
+}
+
+fn describe_availability() -> OperationSpec {
+    describe::ok::<AvailabilityView>(
+        "The share of 30 days in which all data was readable and writable, and the latest outages",
+    )
 }

@@ -50,8 +50,8 @@ pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
 }
 
-/// `GET /v1/nodes`. The order differs by device, so the response is `private` and shared caches
-/// must not store it.
+/// Lists the nodes for the calling device. Their order differs by device, so the response is
+/// `private` and shared caches must not store it.
 pub async fn nodes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -67,6 +67,7 @@ pub async fn nodes(
         "\"{}\"",
         codec::hex(&checksum::sha256_16(&[body.as_bytes()]))
     );
+
     let mut response = if etag::is_known(&headers, etag.as_bytes()) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
@@ -79,9 +80,9 @@ pub async fn nodes(
         ),
         (header::ETAG, etag),
     ] {
-        response
-            .headers_mut()
-            .extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
+        if let Ok(value) = HeaderValue::try_from(value) {
+            response.headers_mut().insert(name, value);
+        }
     }
     Ok(response)
 }
@@ -102,12 +103,12 @@ const NODES_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_nodes() -> OperationSpec {
-    let listed = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
+    let description = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
         for each device. Cache the list for `Cache-Control: max-age`, and revalidate it with its `ETag`. A drained or \
         stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
         comma-separated URLs, best first. Send the next request to the first that responds";
     let responses = [
-        (200, listed, Content::json::<Nodes>()),
+        (200, description, Content::json::<Nodes>()),
         (
             304,
             "The list still matches `If-None-Match`",

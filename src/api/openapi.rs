@@ -29,14 +29,14 @@ pub struct OpenApiDocument {
     components: Value,
 }
 
-/// One schema generator per direction, because an `Option` field may be missing in a request but is
-/// always present in a response.
-struct Schemas {
+/// Holds one schema generator per direction, because an `Option` field may be missing in a request
+/// but is always present in a response.
+struct SchemaGenerators {
     requests: SchemaGenerator,
     responses: SchemaGenerator,
 }
 
-impl Schemas {
+impl SchemaGenerators {
     fn new() -> Self {
         let mut settings =
             SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
@@ -50,9 +50,9 @@ impl Schemas {
     /// Returns all schemas by name. A type used in both directions gets its request schema, which
     /// responses satisfy too.
     fn into_definitions(mut self) -> Map<String, Value> {
-        let mut all = self.responses.take_definitions(true);
-        all.extend(self.requests.take_definitions(true));
-        all
+        let mut definitions = self.responses.take_definitions(true);
+        definitions.extend(self.requests.take_definitions(true));
+        definitions
     }
 }
 
@@ -74,50 +74,53 @@ fn simplify(schema: &mut Schema) {
         schema.remove("format");
     }
 
-    let variants_of = |one: &Value| {
-        one.get("const")
-            .map(|value| vec![value.clone()])
-            .or_else(|| one.get("enum")?.as_array().cloned())
+    let variants_of = |alternative: &Value| match alternative.get("const") {
+        Some(value) => Some(vec![value.clone()]),
+        None => alternative.get("enum")?.as_array().cloned(),
     };
-    if let Some(variants) = schema.get("oneOf").and_then(|all| {
-        all.as_array()?
+    if let Some(alternatives) = schema.get("oneOf").and_then(Value::as_array)
+        && let Some(variants) = alternatives
             .iter()
             .map(variants_of)
             .collect::<Option<Vec<_>>>()
-    }) {
+    {
         *schema = json_schema!({ "type": "string", "enum": variants.concat() });
     }
 }
 
-pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
-    let mut schemas = Schemas::new();
+pub(crate) fn build(route_groups: &[Routes]) -> OpenApiDocument {
+    let mut schemas = SchemaGenerators::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
-    for file in files {
-        for endpoint in file
-            .endpoints
-            .iter()
-            .filter(|it| !is_empty_key_path(it.route.path))
-        {
+    for group in route_groups {
+        for endpoint in &group.endpoints {
             let Endpoint {
                 route, describe, ..
             } = endpoint;
+            if is_empty_key_path(route.path) {
+                continue;
+            }
+
+            // OpenAPI has no wildcard parameters, so axum's `{*key}` becomes `{key}`.
             let path = route.path.replace("{*", "{");
             let names = path
                 .split('/')
                 .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-            let in_path = names.filter_map(|name| {
-                file.in_path
+            let path_parameters = names.filter_map(|name| {
+                group
+                    .in_path
                     .iter()
                     .chain(COMMON_PATH_PARAMETERS)
-                    .find(|it| it.name == name)
+                    .find(|parameter| parameter.name == name)
             });
-            let mut described = describe();
+
+            let mut spec = describe();
             debug_assert!(
-                !endpoint.needs_body() || !described.bodies.is_empty(),
+                !endpoint.needs_body() || !spec.bodies.is_empty(),
                 "{path} describes no body"
             );
-            described.parameters.splice(..0, in_path.copied());
-            let operation = operation(&mut schemas, route, &path, described);
+            spec.parameters.splice(..0, path_parameters.copied());
+
+            let operation = operation_object(&mut schemas, route, &path, spec);
             paths
                 .entry(path)
                 .or_default()
@@ -140,6 +143,7 @@ pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort-CLUSTER", "description": session },
     });
     let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
+
     OpenApiDocument {
         openapi: "3.1.0",
         info,
@@ -149,23 +153,30 @@ pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
     }
 }
 
-fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: OperationSpec) -> Value {
-    let has_query = described.parameters.iter().any(Parameter::is_in_query);
+/// Builds the OpenAPI Operation Object of one route.
+fn operation_object(
+    schemas: &mut SchemaGenerators,
+    route: &Route,
+    path: &str,
+    spec: OperationSpec,
+) -> Value {
+    let has_query = spec.parameters.iter().any(Parameter::is_in_query);
     let bad_query = has_query.then_some((
         400,
         "A parameter is unknown, invalid or repeated",
         Content::Problem,
     ));
+
     let mut responses = Map::new();
     // The operation's own responses come last, so they override the generic ones.
     for (status, text, content) in bad_query
         .into_iter()
         .chain(common_error_responses(route.need))
-        .chain(described.responses)
+        .chain(spec.responses)
     {
         responses.insert(
             status.to_string(),
-            response(&mut schemas.responses, text, content),
+            response_object(&mut schemas.responses, text, content),
         );
     }
 
@@ -173,15 +184,15 @@ fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Operat
         "operationId": operation_id(route.method, path),
         "summary": route.summary,
         "description": format!("Needs: {}.{}", required_access_text(route.need), limited_token_text(route)),
-        "parameters": described.parameters.iter().map(Parameter::openapi_object).collect::<Value>(),
+        "parameters": spec.parameters.iter().map(Parameter::openapi_object).collect::<Value>(),
         "security": security(route.need),
         "responses": responses,
     });
 
     let mut content = Map::new();
-    for (media, schema, example) in described.bodies {
+    for (media_type, schema, example) in spec.bodies {
         content.insert(
-            media.to_owned(),
+            media_type.to_owned(),
             json!({ "schema": schema(&mut schemas.requests), "example": example }),
         );
     }
@@ -190,7 +201,7 @@ fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Operat
     {
         members.insert(
             "requestBody".to_owned(),
-            json!({ "required": !described.is_body_optional, "content": content }),
+            json!({ "required": !spec.is_body_optional, "content": content }),
         );
     }
     operation
@@ -206,7 +217,8 @@ fn operation_id(method: &str, path: &str) -> String {
     })
 }
 
-fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Value {
+/// Builds an OpenAPI Response Object.
+fn response_object(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Value {
     let content = match content {
         Content::Nothing => return json!({ "description": text }),
         Content::Problem => {
@@ -244,7 +256,7 @@ fn event_schema() -> Value {
 
 /// The error responses that any route with this access requirement can return.
 fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
-    let mut refusals = vec![
+    let mut errors = vec![
         (
             421,
             "Over plain HTTP: `Host` does not name this node; nothing was done",
@@ -257,13 +269,13 @@ fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
         ),
     ];
     if need != Need::Nothing {
-        refusals.push((401, "The token is missing or invalid", Content::Problem));
-        refusals.push((
+        errors.push((401, "The token is missing or invalid", Content::Problem));
+        errors.push((
             429,
             "The device has exceeded its fleet's rate limit",
             Content::Problem,
         ));
-        refusals.push((
+        errors.push((
             403,
             "The token lacks the required scope, or is limited to other data",
             Content::Problem,
@@ -274,9 +286,9 @@ fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
         } else {
             "The node is overloaded or stopping; nothing was changed"
         };
-        refusals.push((503, unavailable, Content::Problem));
+        errors.push((503, unavailable, Content::Problem));
     }
-    refusals
+    errors
 }
 
 /// The security schemes that a route accepts. A metrics route is open on loopback, and needs a

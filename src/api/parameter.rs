@@ -1,5 +1,5 @@
-//! The parameters of routes. A route lists them once, for its handler ([`parse`]) and for the
-//! OpenAPI document.
+//! Declares the parameters of routes. A route lists them once, and both its handler ([`parse`]) and
+//! the OpenAPI document use that list.
 
 use axum::http::Uri;
 use schemars::{Schema, json_schema};
@@ -38,6 +38,7 @@ pub(crate) enum ParameterType {
     AtLeast(usize),
     /// An integer from 1 to this maximum.
     UpTo(usize),
+    /// Any other type, given as a function that returns its JSON Schema.
     Other(fn() -> Value),
 }
 
@@ -73,24 +74,25 @@ impl ParameterType {
 #[derive(Clone, Copy)]
 pub(crate) struct Parameter {
     pub(crate) name: &'static str,
+    /// OpenAPI's `in` field: `query`, `header` or `path`.
     location: &'static str,
-    text: &'static str,
-    form: ParameterType,
+    description: &'static str,
+    value_type: ParameterType,
     example: &'static str,
     is_required: bool,
 }
 
 pub(crate) const fn query(
     name: &'static str,
-    text: &'static str,
-    form: ParameterType,
+    description: &'static str,
+    value_type: ParameterType,
     example: &'static str,
 ) -> Parameter {
     Parameter {
         name,
         location: "query",
-        text,
-        form,
+        description,
+        value_type,
         example,
         is_required: false,
     }
@@ -98,25 +100,25 @@ pub(crate) const fn query(
 
 pub(crate) const fn header(
     name: &'static str,
-    text: &'static str,
-    form: ParameterType,
+    description: &'static str,
+    value_type: ParameterType,
     example: &'static str,
 ) -> Parameter {
     Parameter {
         location: "header",
-        ..query(name, text, form, example)
+        ..query(name, description, value_type, example)
     }
 }
 
 pub(crate) const fn path(
     name: &'static str,
-    text: &'static str,
-    form: ParameterType,
+    description: &'static str,
+    value_type: ParameterType,
     example: &'static str,
 ) -> Parameter {
     Parameter {
         location: "path",
-        ..query(name, text, form, example)
+        ..query(name, description, value_type, example)
     }
     .required()
 }
@@ -137,13 +139,17 @@ impl Parameter {
         let Self {
             name,
             location,
-            text,
-            form,
+            description,
+            value_type,
             example,
             is_required,
         } = *self;
-        let schema = form.schema();
-        let is_text = schema.get("type").is_none_or(|it| it == "string");
+
+        // Examples are declared as text, so parse those of other types to match their schema.
+        let schema = value_type.schema();
+        let is_text = schema
+            .get("type")
+            .is_none_or(|type_name| type_name == "string");
         let example = match serde_json::from_str::<Value>(example) {
             Ok(parsed) if !is_text => parsed,
             _ => json!(example),
@@ -153,7 +159,7 @@ impl Parameter {
             "name": name,
             "in": location,
             "required": is_required,
-            "description": text,
+            "description": description,
             "schema": schema,
             "example": example,
         })
@@ -163,9 +169,9 @@ impl Parameter {
 /// Parses the query string, and rejects any parameter that is not in `known`. Values are not
 /// validated here.
 pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
-    Query::parse_with_list(
-        uri,
-        known.iter().filter(|it| it.is_in_query()).map(|it| it.name),
-        "",
-    )
+    let names = known
+        .iter()
+        .filter(|parameter| parameter.is_in_query())
+        .map(|parameter| parameter.name);
+    Query::parse_with_list(uri, names, "")
 }

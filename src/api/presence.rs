@@ -117,19 +117,16 @@ const OUTCOME_UNKNOWN: describe::ResponseSpec = (
 
 fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
-    let bad = || {
+    let invalid_id = || {
         Problem::bad_request(
             "bad_name",
             format!("an id is UTF-8 text of 1 to {ID_BYTES_MAX} bytes; nothing was changed"),
         )
     };
-    Ok((
-        bucket,
-        key.as_text()
-            .filter(|id| id.len() <= ID_BYTES_MAX)
-            .ok_or_else(bad)?
-            .to_owned(),
-    ))
+    match key.as_text() {
+        Some(id) if id.len() <= ID_BYTES_MAX => Ok((bucket, id.to_owned())),
+        _ => Err(invalid_id()),
+    }
 }
 
 async fn renew(
@@ -143,8 +140,9 @@ async fn renew(
     let ttl_ms = parameter::parse(&uri, RENEW_PARAMETERS)?
         .ttl_ms("ttl")?
         .unwrap_or(TTL_MS_DEFAULT);
-    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
-    if std::str::from_utf8(&sent.bytes).is_err() {
+
+    let payload = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    if std::str::from_utf8(&payload.bytes).is_err() {
         return Err(Problem::unprocessable(
             "out_of_range",
             "the value of a present id is JSON or UTF-8 text; nothing was changed",
@@ -153,7 +151,7 @@ async fn renew(
 
     let written = node
         .presence
-        .renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone()))
+        .renew(&caller, &bucket, &id, ttl_ms, Blob(payload.bytes.clone()))
         .await?;
     Ok(Json(PresenceReceipt {
         id,
@@ -173,18 +171,15 @@ async fn mark_absent(State(node): State<Node>, uri: Uri) -> Result<StatusCode, P
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
-    let absent = || {
-        Problem::new(
+
+    match node.presence.get(&bucket, &id).await? {
+        Some(present) => Ok(Json(present)),
+        None => Err(Problem::new(
             StatusCode::NOT_FOUND,
             "not_present",
             "this id is not present",
-        )
-    };
-    node.presence
-        .get(&bucket, &id)
-        .await?
-        .map(Json)
-        .ok_or_else(absent)
+        )),
+    }
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
@@ -193,6 +188,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let limit = crate::kv::parse_limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {
         None | Some("false") => limit,
+        // A page of zero ids leaves only the count.
         Some("true" | "") => 0,
         Some(_) => {
             return Err(Problem::bad_request(
@@ -210,13 +206,13 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 
 /// Describes a presence route, adding the error responses that all presence routes have.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
-    let refusals = [
+    let errors = [
         (400, "The id or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
     ];
-    describe::from_responses(&refusals)
+    describe::from_responses(&errors)
         .with_responses(responses)
         .with_parameters(parameters)
 }

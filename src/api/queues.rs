@@ -1,4 +1,4 @@
-//! The `/v1/queue` routes for producers and workers. The routes for operators are in [`orders`].
+//! `/v1/queue` serves producers and workers. The routes for operators are in [`orders`].
 //!
 //! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a
 //! receipt, with which it reports the result. Access can be limited by group, and the group is in
@@ -51,8 +51,13 @@ use ringfort_runtime::telemetry::Operation;
 
 const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
+/// How long a worker holds a job if its request names no `lease`.
 const DEFAULT_LEASE_MS: u64 = 60_000;
+/// What a worker should do after a take has timed out.
+const TAKE_ADVICE: &str = "take again";
 
+/// Builds a POST route for workers. It is exempt from the write quota of the access middleware, and
+/// its handler must check which groups the caller may access.
 fn worker_route<T>(
     path: &'static str,
     summary: &'static str,
@@ -70,43 +75,42 @@ pub(crate) fn routes() -> Routes {
                 .counted_as(Operation::Put)
                 .with_direct_handler(|node, request| call_without_router(put, node, request))
                 .touching(Touches::Each)
-                .described(|| {
-                    describe_queue_change()
-                        .with_parameters(PUT_PARAMETERS)
-                        .body("application/octet-stream", describe::BYTES_SCHEMA, json!("open"))
-                        .optional_body()
-                        .with_responses(&[
-                            (200, "A majority has the job on disk", Content::json::<PutJobResponse>()),
-                            (408, "The body came too slowly", Content::Problem),
-                            (
-                                409,
-                                "The bucket is not a queue, the Idempotency-Key belongs to another job, or a job has \
-                                 filled its own group",
-                                Content::Problem,
-                            ),
-                            (413, "The job is larger than 64 KiB", Content::Problem),
-                            (429, "The group is full, or the device has reached a limit", Content::Problem),
-                        ])
-                }),
-            worker_route("/v1/queue/{queue}/take", "Take jobs under a lease", take_jobs)
-                .with_direct_handler(|node, request| call_without_router(take_jobs, node, request))
-                .described(|| {
-                    describe_queue_change().with_parameters(TAKE_PARAMETERS).with_responses(&[(
-                        200,
-                        "The jobs; none if none is ready",
-                        Content::json::<Jobs>(),
-                    )])
-                })
-                .without_body(),
-            worker_route("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
-                .with_direct_handler(|node, request| call_without_router(report::<JobDone>, node, request))
-                .described(describe_report_with_next::<JobDone>),
-            worker_route("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
-                .described(describe_report_with_next::<JobFailure>),
-            worker_route("/v1/queue/{queue}/release", "Release a job without using a try", report::<JobRelease>)
-                .described(describe_report::<JobRelease>),
-            worker_route("/v1/queue/{queue}/extend", "Renew a lease", report::<LeaseExtension>)
-                .described(describe_report::<LeaseExtension>),
+                .described(describe_put),
+            worker_route(
+                "/v1/queue/{queue}/take",
+                "Take jobs under a lease",
+                take_jobs,
+            )
+            .with_direct_handler(|node, request| call_without_router(take_jobs, node, request))
+            .described(describe_take)
+            .without_body(),
+            worker_route(
+                "/v1/queue/{queue}/done",
+                "Report a job as done",
+                report::<JobDone>,
+            )
+            .with_direct_handler(|node, request| {
+                call_without_router(report::<JobDone>, node, request)
+            })
+            .described(describe_report_with_next::<JobDone>),
+            worker_route(
+                "/v1/queue/{queue}/fail",
+                "Report a try as failed",
+                report::<JobFailure>,
+            )
+            .described(describe_report_with_next::<JobFailure>),
+            worker_route(
+                "/v1/queue/{queue}/release",
+                "Release a job without using a try",
+                report::<JobRelease>,
+            )
+            .described(describe_report::<JobRelease>),
+            worker_route(
+                "/v1/queue/{queue}/extend",
+                "Renew a lease",
+                report::<LeaseExtension>,
+            )
+            .described(describe_report::<LeaseExtension>),
         ],
         in_path: PATH_PARAMETERS.to_vec(),
     }
@@ -225,6 +229,7 @@ pub struct LeaseExtension {
     pub lease: Option<String>,
 }
 
+/// The body of a request in which a worker reports on a job that it has leased.
 trait JobReport: DeserializeOwned + JsonSchema {
     /// Converts the request body into the receipt and the report.
     fn into_report(self) -> Result<(String, Report), Problem>;
@@ -280,8 +285,8 @@ impl JobReport for LeaseExtension {
     }
 }
 
-fn with_error_responses(described: OperationSpec) -> OperationSpec {
-    described.with_responses(&[
+fn with_error_responses(spec: OperationSpec) -> OperationSpec {
+    spec.with_responses(&[
         (400, "The request cannot be read", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket is not a queue", Content::Problem),
@@ -296,6 +301,48 @@ fn with_error_responses(described: OperationSpec) -> OperationSpec {
 
 fn describe_queue_change() -> OperationSpec {
     with_error_responses(describe::mutation())
+}
+
+fn describe_put() -> OperationSpec {
+    let responses = [
+        (
+            200,
+            "A majority has the job on disk",
+            Content::json::<PutJobResponse>(),
+        ),
+        (408, "The body came too slowly", Content::Problem),
+        (
+            409,
+            "The bucket is not a queue, the Idempotency-Key belongs to another job, or a job has \
+             filled its own group",
+            Content::Problem,
+        ),
+        (413, "The job is larger than 64 KiB", Content::Problem),
+        (
+            429,
+            "The group is full, or the device has reached a limit",
+            Content::Problem,
+        ),
+    ];
+    describe_queue_change()
+        .with_parameters(PUT_PARAMETERS)
+        .body(
+            "application/octet-stream",
+            describe::BYTES_SCHEMA,
+            json!("open"),
+        )
+        .optional_body()
+        .with_responses(&responses)
+}
+
+fn describe_take() -> OperationSpec {
+    describe_queue_change()
+        .with_parameters(TAKE_PARAMETERS)
+        .with_responses(&[(
+            200,
+            "The jobs; none if none is ready",
+            Content::json::<Jobs>(),
+        )])
 }
 
 fn describe_report<R: JobReport>() -> OperationSpec {
@@ -347,6 +394,7 @@ async fn put(
     };
 
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
+
     let content_type = headers::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
         return Err(Problem::bad_request(
@@ -355,9 +403,9 @@ async fn put(
         ));
     }
     headers::reject_content_range(&parts.headers)?;
-    let once = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
+    let idempotency_key = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
 
-    let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
+    let payload = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
         node.queues
@@ -365,18 +413,19 @@ async fn put(
             .await?;
     }
 
-    let run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
-    Ok(Json(
-        node.queues
-            .put(
-                &name,
-                &options,
-                (content_type, &sent.bytes),
-                once.as_deref(),
-                run,
-            )
-            .await?,
-    ))
+    // This extension is present if the app puts the job while it runs another job.
+    let job_run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
+    let response = node
+        .queues
+        .put(
+            &name,
+            &options,
+            (content_type, &payload.bytes),
+            idempotency_key.as_deref(),
+            job_run,
+        )
+        .await?;
+    Ok(Json(response))
 }
 
 /// Returns the queue, after checking that the caller may both read and write `group`.
@@ -402,22 +451,25 @@ async fn take_jobs(
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
     let wait = if caller.is_app() { None } else { wait };
+
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
-        limit: query
-            .bytes("limit")
-            .map_or(Ok(1), |_| kv::parse_limit(&query, JOBS_PER_TAKE_MAX))?,
+        limit: match query.bytes("limit") {
+            Some(_) => kv::parse_limit(&query, JOBS_PER_TAKE_MAX)?,
+            None => 1,
+        },
         wait: wait.unwrap_or_default(),
         began: time::mono(),
         is_for_app: false,
     };
 
     let queue = authorize_worker(&node, &caller, &name, options.group.as_deref()).await?;
+
     // Reject a body, because silently ignoring a `group` in it would hand out jobs of other groups.
     if !body::small(body, 16)
         .await
-        .is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}"))
+        .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
     {
         return Err(Problem::bad_request(
             "bad_parameter",
@@ -447,14 +499,14 @@ async fn take_jobs(
         &caller.clone(),
         respond(jobs),
         async move {
-            let end = async {
+            let wait_ended = async {
                 tokio::time::timeout(wait, node.watches.dismissed(&caller))
                     .await
                     .unwrap_or(Ok(()))
             };
             let jobs = node
                 .queues
-                .wait_for_jobs(&caller, &queue, &options, end)
+                .wait_for_jobs(&caller, &queue, &options, wait_ended)
                 .await;
             jobs.map(respond)
                 .map_err(|error| with_advice(error, TAKE_ADVICE))
@@ -462,10 +514,8 @@ async fn take_jobs(
     ))
 }
 
-const TAKE_ADVICE: &str = "take again";
-
-/// Converts an error. The default message of a timeout recommends an `Idempotency-Key`, which only
-/// a put supports.
+/// Converts an error into a `Problem`, and ends the message of a timeout with `advice`. The default
+/// message recommends an `Idempotency-Key`, which only a put supports.
 fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     let mut problem = error.into();
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
@@ -476,6 +526,7 @@ fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
     problem
 }
 
+/// Applies a worker's report on a job. If the body has `next`, also takes another job.
 async fn report<R: JobReport>(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -488,13 +539,13 @@ async fn report<R: JobReport>(
 
     // `body::document` is not used here, because it would reject an error message that contains a
     // NUL.
-    let mut sent = body::from_json::<R>(
+    let mut job_report = body::from_json::<R>(
         &body::whole(&node, &parts.headers, body, JOB_BYTES_MAX)
             .await?
             .bytes,
     )?;
-    let next = sent.take_next();
-    let (receipt, report) = sent.into_report()?;
+    let next = job_report.take_next();
+    let (receipt, report) = job_report.into_report()?;
     let invalid_receipt = || {
         Problem::unprocessable(
             "out_of_range",
@@ -504,14 +555,11 @@ async fn report<R: JobReport>(
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
 
     let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
+    let completed_lease = (report == Report::Done).then_some(receipt.take);
     node.queues
-        .charge_row_rewrite(
-            &caller,
-            &name,
-            &receipt.id.key,
-            (report == Report::Done).then_some(receipt.take),
-        )
+        .charge_row_rewrite(&caller, &name, &receipt.id.key, completed_lease)
         .await?;
+
     let Some(NextJob { group, lease }) = next else {
         node.queues
             .report(&queue, &receipt, report)
@@ -532,18 +580,18 @@ async fn report<R: JobReport>(
         began,
         is_for_app: false,
     };
-    let taken = node
+
+    let next_job = node
         .queues
         .report_and_take(&queue, &receipt, report, &options)
-        .await;
-    Ok(
-        match taken.map_err(|error| with_advice(error, "repeat the report without `next`"))? {
-            Some(job) => Json(Jobs {
-                jobs: vec![job],
-                next: None,
-            })
-            .into_response(),
-            None => StatusCode::NO_CONTENT.into_response(),
-        },
-    )
+        .await
+        .map_err(|error| with_advice(error, "repeat the report without `next`"))?;
+    match next_job {
+        Some(job) => Ok(Json(Jobs {
+            jobs: vec![job],
+            next: None,
+        })
+        .into_response()),
+        None => Ok(StatusCode::NO_CONTENT.into_response()),
+    }
 }

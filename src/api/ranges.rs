@@ -1,11 +1,10 @@
-//! Answers a `Range` request for a value, and describes ranges in the OpenAPI document.
+//! Serves a `Range` request for a value, and describes ranges in the OpenAPI document.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
 use crate::describe::{Content, OperationSpec};
-
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
@@ -42,6 +41,7 @@ pub(crate) fn apply_to_response(
     }
 }
 
+/// Returns whether the request has no `If-Match` header, or one that matches `etag`.
 pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
     let tags = crate::headers::comma_separated(request, "if-match");
 
@@ -78,6 +78,7 @@ const PARAMETERS: &[Parameter] = &[
     ),
 ];
 
+/// Adds the range headers and their responses to the description of a read.
 pub(crate) fn describe(read: OperationSpec) -> OperationSpec {
     read.with_parameters(PARAMETERS).with_responses(&[
         (206, "The bytes that `Content-Range` names", Content::Stored),

@@ -40,6 +40,7 @@ mod described;
 
 const FENCE: HeaderName = HeaderName::from_static("ringfort-fence");
 const HOLDER: HeaderName = HeaderName::from_static("ringfort-holder");
+/// The maximum and default number of refused states on a page.
 const REFUSED_PAGE_MAX: usize = 100;
 
 const ID_PATH: &str = "/v1/register/{bucket}/{id}";
@@ -208,43 +209,53 @@ fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
             detail,
         ));
     };
-    let bad = || {
-        Problem::bad_request(
+
+    match text.parse::<u64>() {
+        Ok(fence) if fence > 0 => Ok(fence),
+        _ => Err(Problem::bad_request(
             "bad_header",
             "Ringfort-Fence is a whole number from 1; nothing was changed",
-        )
-    };
-    text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
+        )),
+    }
 }
 
 /// Serves a state as it was saved. Without a state, the response has an empty body and no content
 /// type.
 fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
-    let mut response = state.map_or_else(Response::default, |state| {
-        let (content_type, coding) = coding::split(&state.content_type);
-        value::non_executable_response(content_type, coding, &state.body)
-    });
+    let mut response = match state {
+        Some(state) => {
+            let (content_type, coding) = coding::split(&state.content_type);
+            value::non_executable_response(content_type, coding, &state.body)
+        }
+        None => Response::default(),
+    };
+
     response.headers_mut().insert(FENCE, fence.into());
-    response
-        .headers_mut()
-        .extend(etag.map(|etag| (header::ETAG, headers::header_value(etag))));
+    if let Some(etag) = etag {
+        response
+            .headers_mut()
+            .insert(header::ETAG, headers::header_value(etag));
+    }
     response
 }
 
+/// Builds the 409 response for an id that another program holds. The header `Ringfort-Holder` has
+/// that program's URL, or else its name.
 fn already_held_response(view: IdView) -> Response {
     let detail = "another program holds this id; send the device there, or ask again when that program has fallen silent";
     let address = view
         .holder
         .as_ref()
-        .map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
-    let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
+        .map(|holder| headers::header_value(holder.url.as_ref().unwrap_or(&holder.name)));
+    let silent_ms = view.holder.as_ref().and_then(|holder| holder.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
+
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail)
         .with_members(members)
         .into_response();
-    response
-        .headers_mut()
-        .extend(address.map(|address| (HOLDER, address)));
+    if let Some(address) = address {
+        response.headers_mut().insert(HOLDER, address);
+    }
     response
 }
 
@@ -254,12 +265,8 @@ async fn take_id(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let session = Life::parse(
-        "as",
-        parameter::parse(&uri, described::TAKE_PARAMETERS)?
-            .text("as")?
-            .unwrap_or_default(),
-    )?;
+    let query = parameter::parse(&uri, described::TAKE_PARAMETERS)?;
+    let session = Life::parse("as", query.text("as")?.unwrap_or_default())?;
 
     // The response contains the id's state, so taking an id also requires read access.
     caller.check(Need::ReadValues)?;
@@ -269,14 +276,12 @@ async fn take_id(
             .into());
     }
 
-    Ok(
-        match node.registers.take(&caller, &name, &id, &session).await? {
-            Take::Taken { fence, etag, state } => {
-                state_response(state.as_ref(), fence, Some(&etag))
-            }
-            Take::Held(view) => already_held_response(*view),
-        },
-    )
+    match node.registers.take(&caller, &name, &id, &session).await? {
+        Take::Taken { fence, etag, state } => {
+            Ok(state_response(state.as_ref(), fence, Some(&etag)))
+        }
+        Take::Held(view) => Ok(already_held_response(*view)),
+    }
 }
 
 async fn save(
@@ -297,21 +302,24 @@ async fn save(
             detail,
         ));
     };
-    let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
+    let etags: Vec<String> = etags
+        .split(',')
+        .map(|etag| etag.trim().to_owned())
+        .collect();
 
     let content_type = headers::content_type(&headers)?;
     headers::reject_content_range(&headers)?;
-    let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
+    let payload = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored {
         content_type,
-        body: Blob(sent.bytes.clone()),
+        body: Blob(payload.bytes.clone()),
     };
 
-    let (etag, mut response) = match node
+    let result = node
         .registers
         .save(&caller, &name, &id, fence, &etags, state)
-        .await?
-    {
+        .await?;
+    let (etag, mut response) = match result {
         Save::Saved { etag } => (
             headers::header_value(&etag),
             Json(RegisterReceipt {
@@ -359,9 +367,10 @@ async fn release(
         }
     };
 
+    let fence = parse_fence(&headers)?;
     match node
         .registers
-        .let_go(&name, &id, parse_fence(&headers)?, drops_state)
+        .let_go(&name, &id, fence, drops_state)
         .await?
     {
         Release::Done => Ok(StatusCode::NO_CONTENT),
@@ -375,7 +384,8 @@ async fn release(
 
 async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
     let (name, id) = parse_target(request.uri())?;
-    Ok(Json(node.registers.look_up(&name, &id).await?.0))
+    let (view, _state) = node.registers.look_up(&name, &id).await?;
+    Ok(Json(view))
 }
 
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
@@ -399,6 +409,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
         by: query.text("by")?.map(str::to_owned),
         limit,
     };
+
     let (ids, next) = node
         .registers
         .list(&BUCKET_PARAM.extract(&uri)?, filter)
@@ -418,17 +429,18 @@ async fn list_refused_states(
 ) -> Result<Json<RefusedStates>, Problem> {
     let name = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
-    let id = uri
-        .path()
-        .starts_with(path::REGISTER_PREFIX)
-        .then(|| path::register_and_id(uri.path()))
-        .transpose()?;
+    let id = if uri.path().starts_with(path::REGISTER_PREFIX) {
+        let (_, id) = path::register_and_id(uri.path())?;
+        Some(id)
+    } else {
+        None
+    };
     let after = query.text("after")?.unwrap_or_default();
     let limit = kv::parse_limit(&query, REFUSED_PAGE_MAX)?;
 
     let (states, next) = node
         .registers
-        .refused(&name, id.as_ref().map(|(_, id)| id), after, limit)
+        .refused(&name, id.as_ref(), after, limit)
         .await?;
     Ok(Json(RefusedStates {
         refused: states,
@@ -465,21 +477,17 @@ async fn restore(
 ) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
-    let missing = || {
+    let missing_state_name = || {
         Problem::bad_request(
             "bad_parameter",
             "`kept` names the refused state; nothing was changed",
         )
     };
     let if_match = headers::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
+    let state_name = query.text("kept")?.ok_or_else(missing_state_name)?;
+
     node.registers
-        .restore(
-            &caller,
-            &name,
-            &id,
-            query.text("kept")?.ok_or_else(missing)?,
-            if_match,
-        )
+        .restore(&caller, &name, &id, state_name, if_match)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
 use crate::{bundle, describe};
 use ringfort_base::release;
@@ -38,17 +39,23 @@ const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/rescue", Need::Observe, "Check whether this node is in rescue mode", show).described(
-                || {
-                    describe::ok::<RescueView>(
-                        "The node's state. In rescue mode, the rescue console returns a full diagnosis, through the \
-                         control socket and to operators who signed in to it",
-                    )
-                },
-            ),
+            Route::get(
+                "/v1/rescue",
+                Need::Observe,
+                "Check whether this node is in rescue mode",
+                show,
+            )
+            .described(describe_show),
         ],
         in_path: Vec::new(),
     }
+}
+
+fn describe_show() -> OperationSpec {
+    describe::ok::<RescueView>(
+        "The node's state. In rescue mode, the rescue console returns a full diagnosis, through the \
+         control socket and to operators who signed in to it",
+    )
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -60,12 +67,12 @@ pub enum RescueView {
 }
 
 pub async fn show(State(node): State<Node>) -> Json<Well> {
-    let who = &node.cluster.who;
+    let identity = &node.cluster.who;
     let release = release::own();
     Json(Well {
         state: RescueState::Well,
-        node: who.node,
-        name: who.name.clone(),
+        node: identity.node,
+        name: identity.name.clone(),
         release: release.to_owned(),
     })
 }
@@ -102,13 +109,13 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
             "/v1/crashes",
             Need::Observe,
             "List this machine's crash reports",
-            crashes,
+            list_crashes,
         ),
         Route::get(
             "/v1/crashes/{id}",
             Need::Observe,
             "Get a crash report",
-            crash,
+            show_crash,
         ),
         Route::post(
             "/v1/debug/bundle",
@@ -159,12 +166,15 @@ async fn roll_back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> 
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn crashes(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
+async fn list_crashes(
+    State(rescue): State<Rescue>,
+    uri: Uri,
+) -> Result<Json<CrashesView>, Problem> {
     let filter = crashes::read(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
     Ok(Json(rescue.crashes(filter).await?))
 }
 
-async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
+async fn show_crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
     Ok(Json(rescue.crash(&REPORT_PARAM.extract(&uri)?).await?))
 }
 
@@ -177,6 +187,6 @@ async fn make_bundle(
 }
 
 async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
-    let found = rescue.bundle(&BUNDLE_PARAM.extract(&uri)?)?;
-    bundle::download_response(&found, &uri)
+    let archive = rescue.bundle(&BUNDLE_PARAM.extract(&uri)?)?;
+    bundle::download_response(&archive, &uri)
 }

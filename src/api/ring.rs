@@ -196,17 +196,14 @@ pub async fn pause(
 ) -> Result<StatusCode, Problem> {
     let (parts, body) = request.into_parts();
     let PauseRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
-    let lasts = lasts
-        .as_deref()
-        .map(|lasts| query::ttl_ms("for", lasts))
-        .transpose()?
-        .map(Duration::from_millis);
+    let duration = match lasts {
+        Some(text) => Duration::from_millis(query::ttl_ms("for", &text)?),
+        None => HANDOFF_PAUSE_DEFAULT,
+    };
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
+
     node.handoff
-        .set_pause(
-            &caller,
-            Some((reason, lasts.unwrap_or(HANDOFF_PAUSE_DEFAULT))),
-        )
+        .set_pause(&caller, Some((reason, duration)))
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -251,6 +248,7 @@ pub async fn commit_plan(
         version,
         accept_loss,
     } = body::document(&node, &parts.headers, body).await?;
+
     let layout = node.ring.commit_plan(&caller, version, accept_loss).await?;
     Ok(Json(CommitPlanResponse {
         committed: version,
@@ -269,9 +267,9 @@ pub async fn key_location(
 
 fn describe_pause() -> OperationSpec {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
-    let done = (204, "Handoff is paused", Content::Nothing);
+    let paused = (204, "Handoff is paused", Content::Nothing);
     describe::mutation()
-        .with_responses(&[done])
+        .with_responses(&[paused])
         .json_body::<PauseRequest>(example)
         .optional_body()
 }

@@ -96,8 +96,8 @@ pub fn route_set() -> RouteSet {
     let rows = ROUTE_TABLE.get_or_init(|| {
         all_routes()
             .into_iter()
-            .flat_map(|file| file.endpoints)
-            .map(|it| it.route)
+            .flat_map(|group| group.endpoints)
+            .map(|endpoint| endpoint.route)
             .collect()
     });
     RouteSet {
@@ -108,7 +108,7 @@ pub fn route_set() -> RouteSet {
     }
 }
 
-/// The OpenAPI document.
+/// Builds the OpenAPI document of all API routes.
 pub fn openapi_document() -> Value {
     serde_json::json!(openapi::build(&all_routes()))
 }

@@ -171,20 +171,7 @@ async fn route_device_request(
 
     let resolve = async {
         match resolve_target(&table, &path, raw_path)? {
-            Target::Redirect(url) => {
-                let url = uri
-                    .query()
-                    .map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
-                let location =
-                    header::HeaderValue::from_bytes(url.as_bytes()).map_err(|_invalid| {
-                        Problem::bad_request("bad_parameter", "the query is not plain text")
-                    })?;
-                Ok((
-                    StatusCode::TEMPORARY_REDIRECT,
-                    [(header::LOCATION, location)],
-                )
-                    .into_response())
-            }
+            Target::Redirect(url) => redirect_response(url, &uri),
             Target::Value { .. } if !method.is_safe() => Err(Problem::unprocessable(
                 "unsuitable",
                 "this path leads to a bucket, which a route only reads; write to it below /v1/kv or /v1/files",
@@ -196,70 +183,89 @@ async fn route_device_request(
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
-                if node
-                    .control
-                    .view_with_bucket(&bucket)
-                    .await?
-                    .of_any_kind(&bucket)?
-                    .definition
-                    .kind
-                    == Kind::File
-                {
-                    let file = node.files.bucket(&bucket).await?.file(key);
-                    return Box::pin(
-                        FileRequest {
-                            node: node.clone(),
-                            caller,
-                            file,
-                            method,
-                            headers,
-                        }
-                        .respond_now(),
-                    )
-                    .await;
-                }
-
-                ringfort_http::reach::check_rows(&node, &caller, Need::ReadValues, &bucket)?;
-                let value = node
-                    .keys
-                    .get(&bucket, &key, ReadOptions::default())
-                    .await?
-                    .ok_or_else(value::no_such_key)?;
-
-                // Hash the bucket and key into the ETag: two keys can have the same ETag, and the
-                // next table may route this path to the other key.
-                let value_etag = value.object.etag(value.now_ms);
-                let hash = checksum::sha256_16(&[
-                    value_etag.as_bytes(),
-                    bucket.as_bytes(),
-                    b"/",
-                    key.as_bytes(),
-                ]);
-                value::read_response_with_etag(
-                    &value,
-                    &headers,
-                    &format!("\"{}\"", codec::hex(&hash)),
-                )
+                read_from_bucket(&node, caller, &bucket, key, method, headers).await
             }
         }
     };
 
+    // Outcomes are counted separately for each target of the routing table.
     let detail = table
         .find(&path)
         .map(|(_, rule)| format!("(target {})", rule.public_target()))
         .unwrap_or_default();
-    let mut response = (
-        Extension(OutcomeOverride {
-            detail,
-            ..OutcomeOverride::default()
-        }),
-        resolve.await,
-    )
-        .into_response();
+    let outcome = OutcomeOverride {
+        detail,
+        ..OutcomeOverride::default()
+    };
+
+    let mut response = (Extension(outcome), resolve.await).into_response();
     response
         .headers_mut()
         .insert(TABLE_VERSION_HEADER, version.into());
     Ok(response)
+}
+
+/// Builds a 307 redirect to `url`, keeping the query string of the request.
+fn redirect_response(url: String, request_uri: &Uri) -> Result<Response, Problem> {
+    let url = match request_uri.query() {
+        Some(query) => format!("{url}?{query}"),
+        None => url,
+    };
+    let location = header::HeaderValue::from_bytes(url.as_bytes())
+        .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
+    Ok((
+        StatusCode::TEMPORARY_REDIRECT,
+        [(header::LOCATION, location)],
+    )
+        .into_response())
+}
+
+/// Serves the file or the value that a routing rule points to.
+async fn read_from_bucket(
+    node: &Node,
+    caller: Caller,
+    bucket: &str,
+    key: Key,
+    method: Method,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let holds_files = node
+        .control
+        .view_with_bucket(bucket)
+        .await?
+        .of_any_kind(bucket)?
+        .definition
+        .kind
+        == Kind::File;
+    if holds_files {
+        let file = node.files.bucket(bucket).await?.file(key);
+        let request = FileRequest {
+            node: node.clone(),
+            caller,
+            file,
+            method,
+            headers,
+        };
+        return Box::pin(request.respond_now()).await;
+    }
+
+    ringfort_http::reach::check_rows(node, &caller, Need::ReadValues, bucket)?;
+    let value = node
+        .keys
+        .get(bucket, &key, ReadOptions::default())
+        .await?
+        .ok_or_else(value::no_such_key)?;
+
+    // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table
+    // may route this path to the other key.
+    let value_etag = value.object.etag(value.now_ms);
+    let hash = checksum::sha256_16(&[
+        value_etag.as_bytes(),
+        bucket.as_bytes(),
+        b"/",
+        key.as_bytes(),
+    ]);
+    value::read_response_with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
 }
 
 fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
@@ -278,6 +284,7 @@ fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, 
     })
 }
 
+/// Reports which rule matches a path and where it leads, without reading the target.
 async fn try_path(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -311,10 +318,12 @@ async fn try_path(
 
     let decoded = routes::decoded(path);
     let rule = table.find(&decoded);
-    let (location, bucket, key) = match rule
-        .map(|_| resolve_target(&table, &decoded, path))
-        .transpose()?
-    {
+    let target = if rule.is_some() {
+        Some(resolve_target(&table, &decoded, path)?)
+    } else {
+        None
+    };
+    let (location, bucket, key) = match target {
         Some(Target::Redirect(url)) => (Some(url), None, None),
         Some(Target::Value { bucket, key }) => (
             None,

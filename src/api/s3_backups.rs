@@ -91,8 +91,8 @@ async fn restore(
 ) -> Result<Response, Problem> {
     let name = BACKUP_PARAM.extract(request.uri())?;
     let backups = Arc::clone(&node.s3_backups);
-    run_restore(&node, request, move |options, to| async move {
-        backups.restore(&caller, &name, options, to).await
+    run_restore(&node, request, move |options, progress| async move {
+        backups.restore(&caller, &name, options, progress).await
     })
     .await
 }

@@ -113,11 +113,9 @@ async fn list(State(node): State<Node>) -> Json<SettingsView> {
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
     node.control.catch_up_if_possible().await;
-    Ok(Json(
-        node.configuration
-            .view_of(&SETTING_PARAM.extract(&uri)?)
-            .await?,
-    ))
+
+    let key = SETTING_PARAM.extract(&uri)?;
+    Ok(Json(node.configuration.view_of(&key).await?))
 }
 
 async fn set(
@@ -129,13 +127,10 @@ async fn set(
 ) -> Result<Json<SettingChanged>, Problem> {
     let PutSettingRequest { value } = body::document(&node, &headers, body).await?;
     let detail = "`value` is a text, a number, true, false or a list of texts; nothing was changed";
-    apply_setting(
-        &node,
-        &caller,
-        &uri,
-        &to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?,
-    )
-    .await
+    let text =
+        to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?;
+
+    apply_setting(&node, &caller, &uri, &text).await
 }
 
 /// Converts a JSON value to the text that the same setting would yield in the configuration file.
@@ -143,13 +138,10 @@ fn to_config_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
-        Value::Array(items) => Some(
-            items
-                .iter()
-                .map(Value::as_str)
-                .collect::<Option<Vec<_>>>()?
-                .join(","),
-        ),
+        Value::Array(items) => {
+            let texts: Vec<&str> = items.iter().map(Value::as_str).collect::<Option<_>>()?;
+            Some(texts.join(","))
+        }
         Value::Null | Value::Object(_) => None,
     }
 }
@@ -189,17 +181,17 @@ async fn test(
     }))
 }
 
-fn describe_response<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
+fn describe_response<T: JsonSchema>(description: &'static str) -> OperationSpec {
     describe::from_responses(&[
-        (200, meaning, Content::json::<T>()),
+        (200, description, Content::json::<T>()),
         (400, "The name is invalid", Content::Problem),
         (404, "There is no such setting", Content::Problem),
     ])
 }
 
 fn describe_change() -> OperationSpec {
-    let own = describe_response::<SettingChanged>(
+    let spec = describe_response::<SettingChanged>(
         "The setting now applies on all machines that do not override it",
     );
-    describe::resource_mutation().with_responses(&own.responses)
+    describe::resource_mutation().with_responses(&spec.responses)
 }

@@ -38,10 +38,13 @@ const PARKED_ACTION_PARAM: Param = Param::from_pattern("/v1/sinks/{name}/parked/
 
 mod described;
 
+/// How long a consumer has to acknowledge a pulled batch before its events are delivered again.
 const LEASE_MS_DEFAULT: u64 = 60_000;
+const LEASE_MS_MIN: u64 = 1000;
 const LEASE_MS_MAX: u64 = 3_600_000;
 const IDS_PAGE_DEFAULT: usize = 10_000;
 const IDS_PAGE_MAX: usize = 100_000;
+/// The maximum and default size of a page of parked or waiting events.
 const PARKED_PAGE_MAX: usize = 100;
 /// The size limit of a request body that lists ids: enough for 10,000 of them.
 const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -265,11 +268,8 @@ async fn read_large_json<T: DeserializeOwned>(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<T, Problem> {
-    body::from_json(
-        &body::whole(node, headers, body, ID_LIST_BYTES_MAX)
-            .await?
-            .bytes,
-    )
+    let payload = body::whole(node, headers, body, ID_LIST_BYTES_MAX).await?;
+    body::from_json(&payload.bytes)
 }
 
 /// The error for a body that does not give exactly one of the alternatives in `choices`.
@@ -308,6 +308,7 @@ async fn define(
     let name = sink_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
     let defined = node.sinks.put(&caller, &name, document).await?;
+
     let status = if defined.is_new {
         StatusCode::CREATED
     } else {
@@ -336,6 +337,7 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Pauses or resumes a sink, or sends all values to it again, as the last path segment selects.
 async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -345,14 +347,18 @@ async fn apply_action(
     let action = match ACTION_PARAM.extract(&uri)?.as_str() {
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
-        _ => check_data(&node, &caller, &name)
-            .await
-            .map(|()| SinkAction::Copy)?,
+        _ => {
+            check_data(&node, &caller, &name).await?;
+            SinkAction::Copy
+        }
     };
+
     node.sinks.act(&caller, &name, action).await?;
     Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
 }
 
+/// Leases the next batch of a pull sink. If none is ready and the client allows a wait, the request
+/// becomes a long poll.
 async fn next_batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -363,36 +369,26 @@ async fn next_batch(
     let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
-    let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT))
-        .filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
-    let lease = Duration::from_millis(
-        lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?,
-    );
+    let lease_ms = query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT);
+    if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
+        return Err(Problem::unprocessable(
+            "out_of_range",
+            "lease: from 1s to 1h",
+        ));
+    }
+    let lease = Duration::from_millis(lease_ms);
 
-    let immediate = node
-        .sinks
-        .next(
-            &caller,
-            &name,
-            Pull {
-                limit,
-                wait: Duration::ZERO,
-                lease,
-            },
-        )
-        .await?;
-    let wait = if immediate.batch.is_none() {
-        wait
-    } else {
-        None
+    let without_wait = Pull {
+        limit,
+        wait: Duration::ZERO,
+        lease,
     };
-    let immediate = (
-        OutcomeOverride::nothing_new_if(immediate.batch.is_none()),
-        Json(immediate),
-    )
-        .into_response();
-    let Some(wait) = wait else {
-        return Ok(immediate);
+    let pulled = node.sinks.next(&caller, &name, without_wait).await?;
+    let is_empty = pulled.batch.is_none();
+    let immediate = (OutcomeOverride::nothing_new_if(is_empty), Json(pulled)).into_response();
+    let wait = match wait {
+        Some(wait) if is_empty => wait,
+        _ => return Ok(immediate),
     };
 
     Ok(long_poll::answer(
@@ -400,13 +396,13 @@ async fn next_batch(
         &caller.clone(),
         immediate,
         async move {
-            let later = node
+            let pulled = node
                 .sinks
                 .next(&caller, &name, Pull { limit, wait, lease })
                 .await?;
             Ok((
-                OutcomeOverride::nothing_new_if(later.batch.is_none()),
-                Json(later),
+                OutcomeOverride::nothing_new_if(pulled.batch.is_none()),
+                Json(pulled),
             )
                 .into_response())
         },
@@ -437,6 +433,7 @@ async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>
         query.text("to")?,
         WallTime::now().as_millis(),
     )?;
+
     Ok(Json(SinkBalance {
         hours: node.sinks.balance(&name, from_ms, to_ms).await?,
     }))
@@ -445,14 +442,15 @@ async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
-    let missing = || {
+    let missing_hour = || {
         Problem::bad_request(
             "bad_parameter",
             "`hour` is missing; write it as 2026-12-01T14",
         )
     };
-    let hour = query.text("hour")?.ok_or_else(missing)?;
+    let hour = query.text("hour")?.ok_or_else(missing_hour)?;
     let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
+
     Ok(Json(
         node.sinks
             .ids(&name, hour, query.text("after")?, limit)
@@ -469,6 +467,7 @@ async fn resend(
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
     check_data(&node, &caller, &name).await?;
+
     let selection = match read_large_json(&node, &headers, body).await? {
         ResendRequest {
             from: None,
@@ -485,6 +484,7 @@ async fn resend(
         }
         ResendRequest { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
     };
+
     Ok(Json(
         node.sinks
             .order(&caller, &name, Order::Resend, selection)
@@ -504,6 +504,7 @@ async fn event_page(
         .sinks
         .list(&sink_name(uri)?, listing, query.text("after")?, limit)
         .await?;
+
     let next = if events.len() == limit {
         events.last().map(|last| last.id.clone())
     } else {
@@ -516,18 +517,16 @@ async fn list_parked(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<ParkedEventsPage>, Problem> {
-    event_page(&node, &uri, Listing::Parked)
-        .await
-        .map(|(parked, next)| Json(ParkedEventsPage { parked, next }))
+    let (parked, next) = event_page(&node, &uri, Listing::Parked).await?;
+    Ok(Json(ParkedEventsPage { parked, next }))
 }
 
 async fn list_waiting(
     State(node): State<Node>,
     uri: Uri,
 ) -> Result<Json<WaitingEventsPage>, Problem> {
-    event_page(&node, &uri, Listing::Waiting)
-        .await
-        .map(|(waiting, next)| Json(WaitingEventsPage { waiting, next }))
+    let (waiting, next) = event_page(&node, &uri, Listing::Waiting).await?;
+    Ok(Json(WaitingEventsPage { waiting, next }))
 }
 
 async fn park(
@@ -555,12 +554,14 @@ async fn retry_or_drop(
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
-    let order = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
+    let command = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
         "retry" => Order::Retry,
-        _ => check_data(&node, &caller, &name)
-            .await
-            .map(|()| Order::Drop)?,
+        _ => {
+            check_data(&node, &caller, &name).await?;
+            Order::Drop
+        }
     };
+
     let selection = match read_large_json(&node, &headers, body).await? {
         ParkedSelection {
             ids: Some(ids),
@@ -572,7 +573,8 @@ async fn retry_or_drop(
         } => Selection::All,
         ParkedSelection { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
     };
+
     Ok(Json(
-        node.sinks.order(&caller, &name, order, selection).await?,
+        node.sinks.order(&caller, &name, command, selection).await?,
     ))
 }

@@ -1,4 +1,4 @@
-//! `/v1/site`: manages replication with a second site, which is a separate Ringfort cluster. One
+//! `/v1/site` manages replication with a second site, which is a separate Ringfort cluster. One
 //! internal route receives that cluster's messages.
 
 use axum::body::Body;
@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{self, Content};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, SiteView};
@@ -43,47 +43,61 @@ const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/site", Need::Observe, "Get the link to the second site and its backlog", show)
-                .described(|| describe::from_responses(&[SITE_RESPONSE])),
-            Route::delete("/v1/site", Need::Operate, "Remove the link and an open invite; needs `data` too", remove)
-                .described(|| describe::removal().with_parameters(REMOVE_PARAMETERS)),
-            Route::post("/v1/site/invite", Need::Operate, "Invite a second site; needs `data` too", invite).described(
-                || {
-                    describe::create_or_update::<InviteRequest, Invited>(json!({ "buckets": ["orders"] }))
-                        .without_statuses(&[200])
-                },
-            ),
-            Route::post("/v1/site/link", Need::Operate, "Accept a site's invite; needs `data` too", link).described(
-                || {
-                    let example = json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
-                    describe::create_or_update::<LinkRequest, SiteView>(example)
-                        .without_statuses(&[200])
-                        .with_responses(&[PEER_FAILED])
-                },
-            ),
-            Route::post("/v1/site/copy", Need::Operate, "Resend all linked keys to the other site", resend_all)
-                .described(|| describe::removal().without_statuses(&[204]).with_responses(&[SITE_RESPONSE]))
-                .without_body(),
-            Route::post("/v1/site/compare", Need::ReadData, "Compare the values at both sites", compare)
-                .described(|| {
-                    describe::from_responses(&[
-                        (200, "The result for each bucket", Content::json::<Comparison>()),
-                        NO_LINK,
-                        PEER_FAILED,
-                    ])
-                })
-                .without_body(),
-            Route::post(exchange::PATH, Need::Site, "Exchange messages with the other site (internal)", serve_peer)
-                .described(|| {
-                    describe::from_responses(&[
-                        (200, "The response, in an internal format", Content::Stored),
-                        (409, "The request conflicts with this site's state", Content::Problem),
-                        (413, "The request is too large", Content::Problem),
-                        (422, "The request is malformed", Content::Problem),
-                        (507, "The disk or the change log is full", Content::Problem),
-                    ])
-                    .body(OCTET_STREAM, describe::BYTES_SCHEMA, json!(""))
-                }),
+            Route::get(
+                "/v1/site",
+                Need::Observe,
+                "Get the link to the second site and its backlog",
+                show,
+            )
+            .described(|| describe::from_responses(&[SITE_RESPONSE])),
+            Route::delete(
+                "/v1/site",
+                Need::Operate,
+                "Remove the link and an open invite; needs `data` too",
+                remove,
+            )
+            .described(|| describe::removal().with_parameters(REMOVE_PARAMETERS)),
+            Route::post(
+                "/v1/site/invite",
+                Need::Operate,
+                "Invite a second site; needs `data` too",
+                invite,
+            )
+            .described(describe_invite),
+            Route::post(
+                "/v1/site/link",
+                Need::Operate,
+                "Accept a site's invite; needs `data` too",
+                link,
+            )
+            .described(describe_link),
+            Route::post(
+                "/v1/site/copy",
+                Need::Operate,
+                "Resend all linked keys to the other site",
+                resend_all,
+            )
+            .described(|| {
+                describe::removal()
+                    .without_statuses(&[204])
+                    .with_responses(&[SITE_RESPONSE])
+            })
+            .without_body(),
+            Route::post(
+                "/v1/site/compare",
+                Need::ReadData,
+                "Compare the values at both sites",
+                compare,
+            )
+            .described(describe_compare)
+            .without_body(),
+            Route::post(
+                exchange::PATH,
+                Need::Site,
+                "Exchange messages with the other site (internal)",
+                serve_peer,
+            )
+            .described(describe_serve_peer),
         ],
         in_path: Vec::new(),
     }
@@ -110,14 +124,11 @@ async fn invite(
     body: Body,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
     let request = body::document(&node, &headers, body).await?;
-    Ok((
-        StatusCode::CREATED,
-        Json(
-            node.site
-                .invite(&caller, request, &node.authority.now())
-                .await?,
-        ),
-    ))
+    let invited = node
+        .site
+        .invite(&caller, request, &node.authority.now())
+        .await?;
+    Ok((StatusCode::CREATED, Json(invited)))
 }
 
 async fn link(
@@ -126,9 +137,8 @@ async fn link(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    node.site
-        .link(&caller, body::document(&node, &headers, body).await?)
-        .await?;
+    let request = body::document(&node, &headers, body).await?;
+    node.site.link(&caller, request).await?;
     Ok((StatusCode::CREATED, Json(node.site.view().await)))
 }
 
@@ -147,20 +157,62 @@ async fn compare(
     Ok(Json(node.site.compare(&caller).await?))
 }
 
+/// Handles one message from the other site, which authenticates with a bearer secret.
 async fn serve_peer(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let call = body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
+    let message =
+        body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
     let reply = node
         .site
         .answer(
             peer::bearer(&headers).unwrap_or_default(),
             caller.from,
-            &call.bytes,
+            &message.bytes,
         )
         .await?;
     Ok(([(header::CONTENT_TYPE, OCTET_STREAM)], reply).into_response())
+}
+
+fn describe_invite() -> OperationSpec {
+    describe::create_or_update::<InviteRequest, Invited>(json!({ "buckets": ["orders"] }))
+        .without_statuses(&[200])
+}
+
+fn describe_link() -> OperationSpec {
+    let example =
+        json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
+    describe::create_or_update::<LinkRequest, SiteView>(example)
+        .without_statuses(&[200])
+        .with_responses(&[PEER_FAILED])
+}
+
+fn describe_compare() -> OperationSpec {
+    describe::from_responses(&[
+        (
+            200,
+            "The result for each bucket",
+            Content::json::<Comparison>(),
+        ),
+        NO_LINK,
+        PEER_FAILED,
+    ])
+}
+
+fn describe_serve_peer() -> OperationSpec {
+    describe::from_responses(&[
+        (200, "The response, in an internal format", Content::Stored),
+        (
+            409,
+            "The request conflicts with this site's state",
+            Content::Problem,
+        ),
+        (413, "The request is too large", Content::Problem),
+        (422, "The request is malformed", Content::Problem),
+        (507, "The disk or the change log is full", Content::Problem),
+    ])
+    .body(OCTET_STREAM, describe::BYTES_SCHEMA, json!(""))
 }

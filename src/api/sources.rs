@@ -32,41 +32,72 @@ const SOURCE_RESPONSE: describe::ResponseSpec = (200, "The source", Content::jso
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/sources", Need::Observe, "List sources with their last run", list)
-                .described(|| describe::ok::<Sources>("All sources, sorted by name")),
-            Route::get("/v1/sources/{name}", Need::Observe, "Get a source and its last 20 runs", show).described(
-                || {
-                    describe::from_responses(&[
-                        SOURCE_RESPONSE,
-                        (400, "The name is invalid", Content::Problem),
-                        (404, "There is no such source", Content::Problem),
-                    ])
-                },
-            ),
-            Route::put("/v1/sources/{name}", Need::Operate, "Create or replace a source; needs `data` too", define)
-                .described(|| {
-                    let example =
-                        json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-                    describe::create_or_update::<Document, SourceView>(example)
-                }),
-            Route::delete("/v1/sources/{name}", Need::Operate, "Remove a source, keeping its bucket", remove)
-                .described(describe::removal),
-            Route::post("/v1/sources/{name}/run", Need::Operate, "Import from a source now", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/sources/{name}/pause", Need::Operate, "Pause a source; no new runs start", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/sources/{name}/resume", Need::Operate, "Resume a paused source", apply_action)
-                .described(describe_action)
-                .without_body(),
-            Route::post("/v1/sources/{name}/approve", Need::Operate, "Accept a held file; needs `data` too", approve)
-                .described(|| {
-                    describe::create_or_update::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) }))
-                        .without_statuses(&[201])
-                }),
+            Route::get(
+                "/v1/sources",
+                Need::Observe,
+                "List sources with their last run",
+                list,
+            )
+            .described(|| describe::ok::<Sources>("All sources, sorted by name")),
+            Route::get(
+                "/v1/sources/{name}",
+                Need::Observe,
+                "Get a source and its last 20 runs",
+                show,
+            )
+            .described(describe_show),
+            Route::put(
+                "/v1/sources/{name}",
+                Need::Operate,
+                "Create or replace a source; needs `data` too",
+                define,
+            )
+            .described(describe_define),
+            Route::delete(
+                "/v1/sources/{name}",
+                Need::Operate,
+                "Remove a source, keeping its bucket",
+                remove,
+            )
+            .described(describe::removal),
+            Route::post(
+                "/v1/sources/{name}/run",
+                Need::Operate,
+                "Import from a source now",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/sources/{name}/pause",
+                Need::Operate,
+                "Pause a source; no new runs start",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/sources/{name}/resume",
+                Need::Operate,
+                "Resume a paused source",
+                apply_action,
+            )
+            .described(describe_action)
+            .without_body(),
+            Route::post(
+                "/v1/sources/{name}/approve",
+                Need::Operate,
+                "Accept a held file; needs `data` too",
+                approve,
+            )
+            .described(describe_approve),
         ],
-        in_path: vec![parameter::path("name", "The source", ParameterType::BUCKET_NAME, "stations")],
+        in_path: vec![parameter::path(
+            "name",
+            "The source",
+            ParameterType::BUCKET_NAME,
+            "stations",
+        )],
     }
 }
 
@@ -86,6 +117,7 @@ fn source_name(uri: &Uri) -> Result<String, Problem> {
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
+    // The list shows only the last run of each source.
     Json(Sources {
         sources: node.sources.views(1, may_define(&caller)),
     })
@@ -112,7 +144,9 @@ async fn define(
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
     let name = source_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
-    let status = if node.sources.put(&caller, &name, document).await? {
+
+    let is_new = node.sources.put(&caller, &name, document).await?;
+    let status = if is_new {
         StatusCode::CREATED
     } else {
         StatusCode::OK
@@ -131,19 +165,16 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Runs, pauses or resumes a source, as the last path segment selects.
 async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
     let name = source_name(&uri)?;
-    node.sources
-        .act(
-            &caller,
-            &name,
-            TaskAction::named(&ACTION_PARAM.extract(&uri)?)?,
-        )
-        .await?;
+    let action = TaskAction::named(&ACTION_PARAM.extract(&uri)?)?;
+
+    node.sources.act(&caller, &name, action).await?;
     Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 
@@ -158,6 +189,25 @@ async fn approve(
     let SourceApproval { sha256 } = body::document(&node, &headers, body).await?;
     node.sources.approve(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
+}
+
+fn describe_show() -> OperationSpec {
+    describe::from_responses(&[
+        SOURCE_RESPONSE,
+        (400, "The name is invalid", Content::Problem),
+        (404, "There is no such source", Content::Problem),
+    ])
+}
+
+fn describe_define() -> OperationSpec {
+    let example =
+        json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
+    describe::create_or_update::<Document, SourceView>(example)
+}
+
+fn describe_approve() -> OperationSpec {
+    describe::create_or_update::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) }))
+        .without_statuses(&[201])
 }
 
 fn describe_action() -> OperationSpec {

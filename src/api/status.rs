@@ -1,4 +1,4 @@
-//! Health probes, metrics, the node's status, and the integrity check of stored data.
+//! Serves health probes, metrics, the node's status, and the integrity check of stored data.
 
 use axum::Json;
 use axum::extract::State;
@@ -86,8 +86,8 @@ pub async fn readyz(State(node): State<Node>) -> Result<&'static str, Problem> {
 }
 
 pub async fn metrics(State(node): State<Node>) -> Response {
-    let verdict = node.verdicts.prometheus().await;
-    let text = node.status.metrics() + &node.trends.prometheus() + &verdict;
+    let verdict_metrics = node.verdicts.prometheus().await;
+    let text = node.status.metrics() + &node.trends.prometheus() + &verdict_metrics;
     (
         [(
             header::CONTENT_TYPE,

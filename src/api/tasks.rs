@@ -1,8 +1,8 @@
 //! `/v1/tasks` manages scheduled tasks, and leases their attempts to workers. `/v1/programs` tracks
 //! external processes, such as those workers, by their heartbeats.
 //!
-//! A `fence` is the fencing token of one attempt. A `life` is the session of one process, and its
-//! `patience` is its heartbeat timeout.
+//! In requests and responses, `fence` is the fencing token of one attempt, `life` is the session of
+//! one process, and `patience` is the heartbeat timeout of that session.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::ok::<Tasks>("All tasks, sorted by name")),
             Route::get("/v1/tasks/{name}", Need::Observe, "Get a task", show)
-                .described(|| task_route(&[(200, "The task", Content::json::<TaskView>())])),
+                .described(|| describe_route(&[(200, "The task", Content::json::<TaskView>())])),
             Route::put(
                 "/v1/tasks/{name}",
                 Need::Operate,
@@ -104,7 +104,7 @@ pub(crate) fn routes() -> Routes {
                 runs,
             )
             .described(|| {
-                task_route(&[(
+                describe_route(&[(
                     200,
                     "A page of runs, newest first",
                     Content::json::<RunsView>(),
@@ -150,7 +150,7 @@ pub(crate) fn routes() -> Routes {
                 renew_lease,
             )
             .described(|| {
-                task_route_with_body::<TaskHeartbeat>(
+                describe_route_with_body::<TaskHeartbeat>(
                     json!({ "fence": 7 }),
                     &[
                         (200, "The lease was renewed", Content::json::<LeaseView>()),
@@ -166,7 +166,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
-                task_route_with_body::<TaskReport>(
+                describe_route_with_body::<TaskReport>(
                     example,
                     &[(204, "The result is recorded", Content::Nothing), FENCED],
                 )
@@ -184,28 +184,30 @@ pub(crate) fn routes() -> Routes {
 pub(crate) fn program_routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/programs", Need::Observe, "List programs that send heartbeats", programs)
-                .described(|| describe::ok::<Programs>("All programs, sorted by name")),
-            Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", program_heartbeat)
-                // Admit tokens that are limited to some buckets: a program needs a session even to
-                // use a single register.
-                .touching(Touches::Each)
-                .described(|| {
-                    let renewed = (
-                        200,
-                        "The session (`life`), and each attempt's fence by task",
-                        Content::json::<ProgramLease>(),
-                    );
-                    let taken = (
-                        409,
-                        "`name_taken`: another process has this name; `life_over`: the session's register ids went to \
-                         other programs, so forget them and start a new session",
-                        Content::Problem,
-                    );
-                    task_route_with_body::<ProgramHeartbeat>(json!({ "patience": "10s" }), &[renewed, taken])
-                }),
+            Route::get(
+                "/v1/programs",
+                Need::Observe,
+                "List programs that send heartbeats",
+                programs,
+            )
+            .described(|| describe::ok::<Programs>("All programs, sorted by name")),
+            Route::put(
+                "/v1/programs/{name}",
+                Need::Data,
+                "Send a program's heartbeat",
+                program_heartbeat,
+            )
+            // Admit tokens that are limited to some buckets: a program needs a session even to
+            // use a single register.
+            .touching(Touches::Each)
+            .described(describe_program_heartbeat),
         ],
-        in_path: vec![parameter::path("name", "The program", ParameterType::NAME, "worker")],
+        in_path: vec![parameter::path(
+            "name",
+            "The program",
+            ParameterType::NAME,
+            "worker",
+        )],
     }
 }
 
@@ -263,6 +265,7 @@ pub struct ProgramHeartbeat {
     pub url: Option<String>,
 }
 
+/// Returns the name of the task or program, which has the same position in both kinds of path.
 fn name_in_path(uri: &Uri) -> Result<String, Problem> {
     TASK_PARAM.extract(uri)
 }
@@ -309,22 +312,15 @@ pub async fn define(
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let name = name_in_path(&uri)?;
-    let is_new = node
-        .tasks
-        .put(
-            &caller,
-            &name,
-            &body::document(&node, &headers, body).await?,
-        )
-        .await?;
-    Ok((
-        if is_new {
-            StatusCode::CREATED
-        } else {
-            StatusCode::OK
-        },
-        Json(node.tasks.view(&name, true).await?),
-    ))
+    let document: Document = body::document(&node, &headers, body).await?;
+
+    let is_new = node.tasks.put(&caller, &name, &document).await?;
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok((status, Json(node.tasks.view(&name, true).await?)))
 }
 
 pub async fn remove(
@@ -338,20 +334,16 @@ pub async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /v1/tasks/{name}/run`, `pause` and `resume`.
+/// Runs, pauses or resumes a task, as the last path segment selects.
 pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name_in_path(&uri)?;
-    node.tasks
-        .act(
-            &caller,
-            &name,
-            TaskAction::named(&ACTION_PARAM.extract(&uri)?)?,
-        )
-        .await?;
+    let action = TaskAction::named(&ACTION_PARAM.extract(&uri)?)?;
+
+    node.tasks.act(&caller, &name, action).await?;
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 
@@ -369,6 +361,7 @@ pub async fn runs(
         )
         .into());
     }
+
     Ok(Json(
         node.tasks
             .runs(
@@ -381,6 +374,7 @@ pub async fn runs(
     ))
 }
 
+/// Leases the next attempt of a task to a worker. Responds with 204 if none is due within `wait`.
 pub async fn lease_attempt(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -388,27 +382,28 @@ pub async fn lease_attempt(
 ) -> Result<Response, Problem> {
     let name = name_in_path(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
-    let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
+    let session = Life::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms(
         "wait",
         query.text("wait")?.unwrap_or("0s"),
         0..=TASK_WAIT_MS_MAX,
     )?;
+
     match query.text("create")? {
         Some("always") => node.tasks.ensure_always(&caller, &name).await?,
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
 
-    let taken = tokio::select! {
+    let lease = tokio::select! {
         biased;
         error = node.control.wait_for_access_loss(&caller) => return Err(error.into()),
-        taken = node.tasks.take(&name, life, Duration::from_millis(wait_ms)) => taken?,
+        result = node.tasks.take(&name, session, Duration::from_millis(wait_ms)) => result?,
     };
-    Ok(taken.map_or_else(
-        || StatusCode::NO_CONTENT.into_response(),
-        |taken| lease_response(taken).into_response(),
-    ))
+    match lease {
+        Some(lease) => Ok(lease_response(lease).into_response()),
+        None => Ok(StatusCode::NO_CONTENT.into_response()),
+    }
 }
 
 pub async fn renew_lease(
@@ -434,11 +429,13 @@ pub async fn report_result(
         outcome,
         note,
     } = body::document(&node, &headers, body).await?;
+
     let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown]
         .into_iter()
         .find(|known| known.name() == outcome);
     let outcome =
         outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
+
     node.tasks
         .end_try(
             &name_in_path(&uri)?,
@@ -456,6 +453,7 @@ pub async fn programs(State(node): State<Node>) -> Result<Json<Programs>, Proble
     }))
 }
 
+/// Renews a program's session, or starts a new one if the request names none.
 pub async fn program_heartbeat(
     State(node): State<Node>,
     uri: Uri,
@@ -463,17 +461,17 @@ pub async fn program_heartbeat(
     body: Body,
 ) -> Result<Json<ProgramLease>, Problem> {
     let ProgramHeartbeat {
-        life,
+        life: session_text,
         patience: timeout,
         url,
     } = body::document(&node, &headers, body).await?;
     let name = name_in_path(&uri)?;
-    let is_new = life.is_none();
+    let is_new = session_text.is_none();
     let timeout_ms = timeout
         .map(|text| duration_ms("patience", &text, TIMEOUT_MS))
         .transpose()?;
 
-    let life = match life {
+    let session = match session_text {
         Some(text) => Life::parse("life", &text)?,
         None => {
             let random = rng::nonzero_u64().map_err(|source| NodeError::Io {
@@ -484,7 +482,7 @@ pub async fn program_heartbeat(
         }
     };
 
-    if life.name != name || timeout_ms.is_some_and(|ms| ms != life.timeout_ms) {
+    if session.name != name || timeout_ms.is_some_and(|ms| ms != session.timeout_ms) {
         return Err(TaskError::invalid(
             "life",
             "keeps the name and the patience that it began with",
@@ -502,17 +500,18 @@ pub async fn program_heartbeat(
         .into());
     }
 
-    let text = life.to_string();
-    let (good_for_ms, fences) = node.tasks.beat_program(life, url, is_new).await?;
+    let session_text = session.to_string();
+    let (good_for_ms, fences) = node.tasks.beat_program(session, url, is_new).await?;
     Ok(Json(ProgramLease {
-        life: text,
+        life: session_text,
         good_for_ms,
         fences,
     }))
 }
 
-fn task_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
-    let refusals = [
+/// Describes a task route, adding the common 400, 404 and 422 responses.
+fn describe_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
+    let errors = [
         (400, "The request is malformed", Content::Problem),
         (404, "There is no such task", Content::Problem),
         (
@@ -521,11 +520,11 @@ fn task_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
             Content::Problem,
         ),
     ];
-    describe::from_responses(&refusals).with_responses(responses)
+    describe::from_responses(&errors).with_responses(responses)
 }
 
 fn describe_change(responses: &[describe::ResponseSpec]) -> OperationSpec {
-    describe::mutation().with_responses(&task_route(responses).responses)
+    describe::mutation().with_responses(&describe_route(responses).responses)
 }
 
 fn describe_action() -> OperationSpec {
@@ -574,11 +573,26 @@ fn describe_take() -> OperationSpec {
     describe_change(&responses).with_parameters(TAKE_PARAMETERS)
 }
 
-fn task_route_with_body<T: JsonSchema>(
+fn describe_program_heartbeat() -> OperationSpec {
+    let renewed = (
+        200,
+        "The session (`life`), and each attempt's fence by task",
+        Content::json::<ProgramLease>(),
+    );
+    let conflict = (
+        409,
+        "`name_taken`: another process has this name; `life_over`: the session's register ids went to \
+         other programs, so forget them and start a new session",
+        Content::Problem,
+    );
+    describe_route_with_body::<ProgramHeartbeat>(json!({ "patience": "10s" }), &[renewed, conflict])
+}
+
+fn describe_route_with_body<T: JsonSchema>(
     example: Value,
     responses: &[describe::ResponseSpec],
 ) -> OperationSpec {
     describe::resource_mutation()
-        .with_responses(&task_route(responses).responses)
+        .with_responses(&describe_route(responses).responses)
         .json_body::<T>(example)
 }

@@ -51,7 +51,6 @@ pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
 
 pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<TimelineView>, Problem> {
     let query = parameter::parse(&uri, TIMELINE_PARAMETERS)?;
-    let every = Filter::default();
     let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
         return Err(Problem::bad_request(
@@ -61,33 +60,36 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     }
 
     let kind = query.text("kind")?.map(str::to_owned);
-    if let Some(unknown) = kind.as_ref().filter(|kind| Kind::named(kind).is_none()) {
+    if let Some(name) = &kind
+        && Kind::named(name).is_none()
+    {
         let kinds = KINDS.map(Kind::name).join(", ");
         let detail = format!(
             "`kind` {} is unknown; the kinds are {kinds}",
-            unknown.escape_default()
+            name.escape_default()
         );
         return Err(Problem::bad_request("bad_parameter", detail));
     }
 
+    let defaults = Filter::default();
     let filter = Filter {
-        since_ms: parse_period(&query, "since")?.map_or(every.since_ms, |since| since.first_ms),
-        until_ms: parse_period(&query, "until")?.map_or(every.until_ms, |until| until.last_ms),
+        since_ms: parse_period(&query, "since")?.map_or(defaults.since_ms, |since| since.first_ms),
+        until_ms: parse_period(&query, "until")?.map_or(defaults.until_ms, |until| until.last_ms),
         node: query.number("node")?.map(NodeId),
         kind,
         limit,
-        ..every
+        ..defaults
     };
     Ok(Json(node.timeline.view(&filter).await))
 }
 
 fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
-    let read = query
-        .text(name)?
-        .filter(|text| !text.is_empty())
-        .map(Filter::period)
-        .transpose();
-    read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
+    match query.text(name)? {
+        None | Some("") => Ok(None),
+        Some(text) => Filter::period(text)
+            .map(Some)
+            .map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}"))),
+    }
 }
 
 const TIMELINE_PARAMETERS: &[Parameter] = &[

@@ -1,4 +1,4 @@
-//! `POST /v1/kv/{bucket}`: stores a value under a new key that sorts by time.
+//! `POST /v1/kv/{bucket}` stores a value under a new key that sorts by time.
 
 use axum::Json;
 use axum::extract::{Request, State};
@@ -26,6 +26,7 @@ use ringfort_proto::watch::topic;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
+/// The longest prefix that leaves room in a key for the generated name.
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 
 pub(crate) fn routes() -> Routes {
@@ -73,20 +74,22 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     }
 
     let content_type = headers::content_type(&parts.headers)?;
-    let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+    let payload = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
+
+    // All retries of a request with an `Idempotency-Key` must write to the same key.
     let name = match parts
         .headers
         .get(headers::IDEMPOTENCY_KEY)
         .zip(options.idempotency.as_ref())
     {
-        Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
+        Some((header, operation)) => topic::name_of_retries(header.as_bytes(), operation),
         None => node.topics.next_name().await?,
     };
 
     let key = format!("{prefix}{name}");
     let action = Action::Put {
         content_type,
-        body: Blob(whole.bytes.clone()),
+        body: Blob(payload.bytes.clone()),
         ttl_ms: None,
     };
     let receipt = node

@@ -86,7 +86,7 @@ pub async fn import(
     };
 
     let content_type = parse_content_type(&parts.headers);
-    if content_type.essence == "multipart/form-data" {
+    if content_type.media_type == "multipart/form-data" {
         let detail =
             "this is a form; send the file itself: `curl --data-binary @FILE`; nothing was changed";
         return Err(Problem::new(
@@ -96,27 +96,7 @@ pub async fn import(
         ));
     }
 
-    let by_type = match content_type.essence.as_str() {
-        CSV | XLSX => Some(Format::Csv),
-        NDJSON => Some(Format::Ndjson),
-        _ => None,
-    };
-    let named = match query.text("format")? {
-        None => None,
-        // The node recognises a workbook by its content.
-        Some("csv" | "xlsx") => Some(Format::Csv),
-        Some("ndjson") => Some(Format::Ndjson),
-        Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "format is csv, xlsx or ndjson",
-            ));
-        }
-    };
-    let format = named.or(by_type).ok_or_else(|| {
-        let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
-        Problem::bad_request("format_needed", detail)
-    })?;
+    let format = import_format(&query, &content_type)?;
 
     let shape = ParseOptions {
         format,
@@ -140,7 +120,7 @@ pub async fn import(
         .begin(&caller, &name, ImportOptions { shape, existing }, body)
         .await?;
     if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(move |to| import.run(to)));
+        return Ok(lines::tell(move |progress| import.run(progress)));
     }
 
     let report = import.run_without_progress().await?;
@@ -152,6 +132,23 @@ pub async fn import(
         StatusCode::MULTI_STATUS
     };
     Ok((status, Json(report)).into_response())
+}
+
+/// Chooses the import format from the `format` parameter, or else from the content type.
+fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Problem> {
+    // A workbook counts as CSV here, because the importer recognises it by its content.
+    match (query.text("format")?, content_type.media_type.as_str()) {
+        (Some("csv" | "xlsx"), _) | (None, CSV | XLSX) => Ok(Format::Csv),
+        (Some("ndjson"), _) | (None, NDJSON) => Ok(Format::Ndjson),
+        (Some(_), _) => Err(Problem::bad_request(
+            "bad_parameter",
+            "format is csv, xlsx or ndjson",
+        )),
+        (None, _) => {
+            let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
+            Err(Problem::bad_request("format_needed", detail))
+        }
+    }
 }
 
 fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
@@ -166,18 +163,21 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
     }
 }
 
-/// Reads the name of an encoding.
+/// Parses the name of a character encoding. Returns `None` if the name is missing or blank.
 pub fn parse_encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
-    let unknown = |name: &str| {
+    let name = match name {
+        Some(name) if !name.trim().is_empty() => name,
+        _ => return Ok(None),
+    };
+
+    let Some(encoding) = Encoding::from_name(name) else {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";
-        Problem::bad_request(
+        return Err(Problem::bad_request(
             "bad_parameter",
             format!("`{name}` is no encoding {examples}; nothing was changed"),
-        )
+        ));
     };
-    let name = name.filter(|name| !name.trim().is_empty());
-    name.map(|name| Encoding::from_name(name).ok_or_else(|| unknown(name)))
-        .transpose()
+    Ok(Some(encoding))
 }
 
 fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
@@ -185,7 +185,9 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
         None => Ok(None),
         Some("tab") => Ok(Some(b'\t')),
         Some(text) => match text.as_bytes() {
-            [one] if one.is_ascii_punctuation() && *one != b'"' || *one == b'\t' => Ok(Some(*one)),
+            &[byte] if (byte.is_ascii_punctuation() && byte != b'"') || byte == b'\t' => {
+                Ok(Some(byte))
+            }
             _ => Err(Problem::bad_request(
                 "bad_parameter",
                 "separator is one character such as `;`, or `tab`",
@@ -195,7 +197,7 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
 }
 
 fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
-    let wrong = |_| {
+    let not_a_number = |_| {
         Problem::bad_request(
             "bad_parameter",
             "skip_lines is the number of lines above the header",
@@ -203,13 +205,14 @@ fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
     };
     query
         .text("skip_lines")?
-        .map(|text| text.parse().map_err(wrong))
+        .map(|text| text.parse().map_err(not_a_number))
         .transpose()
 }
 
 /// The parsed `Content-Type` of a request.
 struct ContentType {
-    essence: String,
+    /// The type and subtype in lower case, without parameters.
+    media_type: String,
     charset: Option<String>,
 }
 
@@ -218,12 +221,13 @@ fn parse_content_type(headers: &HeaderMap) -> ContentType {
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
+
     let mut parts = text.split(';').map(str::trim);
-    let essence = parts.next().unwrap_or_default().to_ascii_lowercase();
-    let mut named = parts.filter_map(|part| part.split_once('='));
-    let charset = named.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
+    let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
+    let mut parameters = parts.filter_map(|part| part.split_once('='));
+    let charset = parameters.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
     ContentType {
-        essence,
+        media_type,
         charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()),
     }
 }
@@ -236,28 +240,27 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         Some("spreadsheet") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "for is spreadsheet")),
     };
+
     let separator = parse_separator(&query)?.unwrap_or(b',');
-    let form = match export_format(&query)? {
-        Some(Format::Csv) => export::ExportFormat::Csv(CsvStyle {
-            separator,
-            for_spreadsheet,
-        }),
-        None if for_spreadsheet => export::ExportFormat::Csv(CsvStyle {
-            separator,
-            for_spreadsheet,
-        }),
+    let csv = export::ExportFormat::Csv(CsvStyle {
+        separator,
+        for_spreadsheet,
+    });
+    let format = match export_format(&query)? {
+        Some(Format::Csv) => csv,
+        None if for_spreadsheet => csv,
         Some(Format::Ndjson) | None => export::ExportFormat::Ndjson,
     };
 
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let chunks = node.exports.export(&name, prefix, form).await?;
+    let chunks = node.exports.export(&name, prefix, format).await?;
     let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| {
         let chunk = chunks.recv().await?;
         drill::maybe_panic_in_body();
         Some((chunk, chunks))
     }));
 
-    let content_type = match form {
+    let content_type = match format {
         export::ExportFormat::Csv(_) => CSV,
         export::ExportFormat::Ndjson => NDJSON,
     };

@@ -93,17 +93,21 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
     Json(node.updates.view())
 }
 
-/// `POST /v1/update?wait=` uploads a signed release and starts or stages the update to it.
+/// Receives a signed release and starts the update to it. With `wait`, the update is only staged.
 pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
-    let waits = is_set(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
+    let stage_only = parse_flag(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
     let offered = node
         .updates
-        .offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits)
+        .offer_release(
+            &caller,
+            body::stream(body, IMPORT_STALL_TIMEOUT),
+            stage_only,
+        )
         .await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
@@ -117,7 +121,8 @@ pub async fn apply_action(
 ) -> Result<Json<UpdateView>, Problem> {
     let name = ACTION_PARAM.extract(&uri)?;
     if name == "fetch" {
-        let pre_releases = is_set(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
+        let pre_releases =
+            parse_flag(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
         let channel = if pre_releases {
             Channel::PreReleases
         } else {
@@ -128,18 +133,18 @@ pub async fn apply_action(
     }
 
     let detail = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let order = Order::named(&name)
+    let action = Order::named(&name)
         .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
-    Ok(Json(node.hub.order_update(&caller, order).await?))
+    Ok(Json(node.hub.order_update(&caller, action).await?))
 }
 
-/// Parses a query flag leniently. Any value, even an empty one, means true,
-/// except for the usual spellings of false.
-fn is_set(flag: Option<&str>) -> bool {
+/// Parses a query flag leniently. Any value, even an empty one, means true, except for the usual
+/// spellings of false.
+fn parse_flag(flag: Option<&str>) -> bool {
     flag.is_some_and(|value| {
         !["false", "0", "no", "off"]
             .iter()
-            .any(|unset| value.eq_ignore_ascii_case(unset))
+            .any(|spelling| value.eq_ignore_ascii_case(spelling))
     })
 }
 
@@ -175,14 +180,17 @@ fn describe_upload() -> OperationSpec {
 
 #[cfg(test)]
 mod tests {
-    use super::is_set;
+    use super::parse_flag;
 
     #[test]
     fn the_usual_spellings_of_false_do_not_set_a_flag() {
         assert_eq!(
-            [None, Some("false"), Some("False"), Some("0")].map(is_set),
+            [None, Some("false"), Some("False"), Some("0")].map(parse_flag),
             [false; 4]
         );
-        assert_eq!([Some("true"), Some("1"), Some("")].map(is_set), [true; 3]);
+        assert_eq!(
+            [Some("true"), Some("1"), Some("")].map(parse_flag),
+            [true; 3]
+        );
     }
 }

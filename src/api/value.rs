@@ -58,6 +58,7 @@ pub(crate) fn no_such_key() -> Problem {
     )
 }
 
+/// Serves the live sibling with this zero-based number.
 pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
     let sibling = value
         .object
@@ -75,6 +76,8 @@ pub(crate) fn read_response(value: &Value, request: &HeaderMap) -> Result<Respon
     read_response_with_etag(value, request, &value.object.etag(value.now_ms))
 }
 
+/// Builds the response to a read, and evaluates conditional and range headers against `etag`.
+/// Concurrent values produce a 300 response that lists them all.
 pub(crate) fn read_response_with_etag(
     value: &Value,
     request: &HeaderMap,
@@ -82,12 +85,13 @@ pub(crate) fn read_response_with_etag(
 ) -> Result<Response, Problem> {
     let mut live = value.object.live(value.now_ms);
     let first = live.next();
-    let several = live.next().is_some();
+    let has_siblings = live.next().is_some();
     let etag = header_value(etag);
 
     let mut response = match first {
         None => {
-            // Deleted or expired: the context lets the next writer replace the tombstone.
+            // The value is deleted or has expired. The response still gets the context, which lets
+            // the next writer replace the tombstone.
             no_such_key().into_response()
         }
         Some(_) if !ranges::satisfies_if_match(request, &etag) => {
@@ -96,7 +100,7 @@ pub(crate) fn read_response_with_etag(
         Some(_) if etag::is_known(request, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
         }
-        Some(only) if !several => ranges::apply_to_response(
+        Some(only) if !has_siblings => ranges::apply_to_response(
             raw_response(only, value.now_ms),
             only,
             value.now_ms,
@@ -116,13 +120,16 @@ pub(crate) fn read_response_with_etag(
     if first.is_some() {
         headers.insert(header::ETAG, etag);
     }
-    if let Some(ends_ms) = value
+    if let Some(expires_ms) = value
         .object
         .live(value.now_ms)
         .filter_map(|sibling| sibling.expires_ms)
         .min()
     {
-        headers.insert(EXPIRES_IN_MS, ends_ms.saturating_sub(value.now_ms).into());
+        headers.insert(
+            EXPIRES_IN_MS,
+            expires_ms.saturating_sub(value.now_ms).into(),
+        );
     }
     if !value.unavailable.is_empty() {
         headers.insert(
@@ -133,9 +140,9 @@ pub(crate) fn read_response_with_etag(
     Ok(response)
 }
 
-/// The concurrent values and the context that replaces them all.
+/// Returns the concurrent values, and the context with which a write replaces them all.
 pub(crate) fn siblings(value: &Value) -> Siblings {
-    let one = |(number, sibling): (usize, &Sibling)| {
+    let to_view = |(number, sibling): (usize, &Sibling)| {
         let (content_type, body) = sibling
             .live(value.now_ms)
             .unwrap_or_else(|| unreachable!("only live ones are listed"));
@@ -148,11 +155,12 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
             content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
         }
     };
+
     let siblings = value
         .object
         .live(value.now_ms)
         .enumerate()
-        .map(one)
+        .map(to_view)
         .collect();
     Siblings {
         siblings,
@@ -180,12 +188,12 @@ pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &B
     }
 
     let executable = is_executable(content_type);
-    let served = if executable || content_type.is_empty() {
+    let served_type = if executable || content_type.is_empty() {
         HeaderValue::from_static("application/octet-stream")
     } else {
         header_value(content_type)
     };
-    headers.insert(header::CONTENT_TYPE, served);
+    headers.insert(header::CONTENT_TYPE, served_type);
     if executable {
         headers.insert(ORIGINAL_CONTENT_TYPE, header_value(content_type));
         headers.insert(
@@ -198,6 +206,7 @@ pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &B
     response
 }
 
+/// Adds the headers that keep a browser from guessing the content type and from running scripts.
 pub(crate) fn forbid_execution(headers: &mut HeaderMap) {
     headers.insert(
         header::X_CONTENT_TYPE_OPTIONS,
@@ -231,18 +240,22 @@ pub(crate) fn is_executable(content_type: &str) -> bool {
 }
 
 fn is_executable_type(content_type: &str) -> bool {
-    let essence = content_type
+    let media_type = content_type
         .split(';')
         .next()
         .unwrap_or_default()
         .trim()
         .to_ascii_lowercase();
-    let Some((kind, name)) = essence.split_once('/') else {
-        return !essence.is_empty();
+    let Some((main_type, subtype)) = media_type.split_once('/') else {
+        return !media_type.is_empty();
     };
-    let token = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
-    let malformed =
-        kind.is_empty() || name.is_empty() || !kind.chars().all(token) || !name.chars().all(token);
+
+    let is_token_char = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
+    let malformed = main_type.is_empty()
+        || subtype.is_empty()
+        || !main_type.chars().all(is_token_char)
+        || !subtype.chars().all(is_token_char);
+
     let scriptable = [
         "html",
         "xml",
@@ -262,9 +275,9 @@ fn is_executable_type(content_type: &str) -> bool {
         "text/cache-manifest",
     ];
     malformed
-        || scriptable.iter().any(|word| name.contains(word))
-        || embedding_types.contains(&essence.as_str())
-        || matches!(kind, "multipart" | "message")
+        || scriptable.iter().any(|word| subtype.contains(word))
+        || embedding_types.contains(&media_type.as_str())
+        || matches!(main_type, "multipart" | "message")
 }
 
 #[cfg(test)]
@@ -272,8 +285,8 @@ mod tests {
     use super::is_executable;
 
     #[test]
-    fn what_a_browser_could_run_is_a_download_and_nothing_else_is() {
-        for runs in [
+    fn only_malformed_or_scriptable_content_types_count_as_executable() {
+        for content_type in [
             "text/html",
             "TEXT/HTML; charset=utf-8",
             " application/xhtml+xml",
@@ -292,9 +305,9 @@ mod tests {
             "text/xsl",
             "text/plain;a=b,text/html",
         ] {
-            assert!(is_executable(runs), "{runs}");
+            assert!(is_executable(content_type), "{content_type}");
         }
-        for shows in [
+        for content_type in [
             "",
             "application/json",
             "application/senml+json",
@@ -302,7 +315,7 @@ mod tests {
             "image/png",
             "text/plain;x=<b>",
         ] {
-            assert!(!is_executable(shows), "{shows}");
+            assert!(!is_executable(content_type), "{content_type}");
         }
     }
 }

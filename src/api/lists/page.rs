@@ -11,6 +11,7 @@ use ringfort_kv::list::Listed;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::{Content, Object};
 
+/// The assumed size of a row, which only sets the initial capacity of the output buffer.
 const ROW_BYTES_ESTIMATE: usize = 256;
 
 pub(super) fn write(
@@ -22,11 +23,10 @@ pub(super) fn write(
     json.extend_from_slice(br#"{"keys":["#);
 
     for (listed, object) in rows {
-        if object
+        let is_written = object
             .as_ref()
-            .and_then(|object| write_common_row(&mut json, &listed, object, now_ms))
-            .is_none()
-        {
+            .is_some_and(|object| write_common_row(&mut json, &listed, object, now_ms).is_some());
+        if !is_written {
             append(
                 &mut json,
                 b"",
@@ -78,8 +78,9 @@ fn write_common_row(
     Some(())
 }
 
-fn append<const N: usize>(json: &mut Vec<u8>, before: &[u8; N], value: &impl Serialize) {
-    json.extend_from_slice(before);
+/// Appends the literal `prefix`, and then `value` as JSON.
+fn append<const N: usize>(json: &mut Vec<u8>, prefix: &[u8; N], value: &impl Serialize) {
+    json.extend_from_slice(prefix);
     serde_json::to_writer(json, value)
         .unwrap_or_else(|error| unreachable!("a row is JSON: {error}"));
 }

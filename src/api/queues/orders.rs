@@ -26,6 +26,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::caller::Caller;
 
+/// Builds a POST endpoint that applies a command to the jobs that its body selects.
 fn command_endpoint<T>(
     path: &'static str,
     summary: &'static str,
@@ -150,11 +151,8 @@ async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) ->
 
 async fn count_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
     parameter::parse(&uri, &[])?;
-    Ok(Json(
-        node.queues
-            .view(&*node.queues.by_name(&queue_name(&uri)?).await?)
-            .await?,
-    ))
+    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    Ok(Json(node.queues.view(&queue).await?))
 }
 
 async fn list_jobs(
@@ -167,56 +165,53 @@ async fn list_jobs(
     let group = query.text("group")?;
     check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
-    Ok(Json(
-        node.queues
-            .list_group_jobs(&*node.queues.by_name(&name).await?, group)
-            .await?,
-    ))
+
+    let queue = node.queues.by_name(&name).await?;
+    Ok(Json(node.queues.list_group_jobs(&queue, group).await?))
 }
 
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
     let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
-    Ok(Json(
-        node.queues
-            .list_waiting_jobs(&queue, query.text("after")?, limit)
-            .await?,
-    ))
+    let after = query.text("after")?;
+
+    let page = node.queues.list_waiting_jobs(&queue, after, limit).await?;
+    Ok(Json(page))
 }
 
 async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
-    Ok(Json(
-        node.queues
-            .list_dead_jobs(
-                &queue,
-                query.text("after")?,
-                kv::parse_limit(&query, PAGE_GROUPS_MAX)?,
-            )
-            .await?,
-    ))
+    let after = query.text("after")?;
+    let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
+
+    let page = node.queues.list_dead_jobs(&queue, after, limit).await?;
+    Ok(Json(page))
 }
 
 async fn run_job_command(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-    order: JobCommand,
+    command: JobCommand,
 ) -> Result<Json<JobsChanged>, Problem> {
     let (parts, body) = request.into_parts();
     parameter::parse(&parts.uri, &[])?;
     let selection = body::document(&node, &parts.headers, body).await?;
 
-    if let Some(run) = parts.extensions.get::<Arc<JobRun>>()
-        && order == JobCommand::Cancel
+    // A cancel frees idempotency keys, so an app's job that sends one must stop reusing the saved
+    // results of its earlier puts.
+    if let Some(job_run) = parts.extensions.get::<Arc<JobRun>>()
+        && command == JobCommand::Cancel
     {
-        run.record_cancel();
+        job_run.record_cancel();
     }
-    Ok(Json(
-        node.queues
-            .apply_command(&caller, &queue_name(&parts.uri)?, order, selection)
-            .await?,
-    ))
+
+    let name = queue_name(&parts.uri)?;
+    let changed = node
+        .queues
+        .apply_command(&caller, &name, command, selection)
+        .await?;
+    Ok(Json(changed))
 }

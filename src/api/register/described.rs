@@ -1,5 +1,5 @@
-//! The OpenAPI descriptions of the `/v1/register` routes. Most functions are named after the
-//! handler they describe.
+//! Describes the `/v1/register` routes for the OpenAPI document. Most functions are named after the
+//! handler that they describe.
 
 use serde_json::json;
 
@@ -20,12 +20,13 @@ const FENCE: Parameter = parameter::header(
 )
 .required();
 
-const fn if_match(text: &'static str) -> Parameter {
-    parameter::header("If-Match", text, ParameterType::TextUpTo(4096), "*")
+const fn if_match(description: &'static str) -> Parameter {
+    parameter::header("If-Match", description, ParameterType::TextUpTo(4096), "*")
 }
 
+/// Describes a route, adding the error responses that all register routes have.
 fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
-    let refusals = [
+    let errors = [
         (
             400,
             "The id, a parameter or a header is malformed",
@@ -48,11 +49,12 @@ fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Opera
             Content::Problem,
         ),
     ];
-    describe::from_responses(&refusals)
+    describe::from_responses(&errors)
         .with_responses(responses)
         .with_parameters(parameters)
 }
 
+/// Describes a route like [`read_operation`], adding the error responses of a write.
 fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let failures = [
         (
@@ -130,8 +132,9 @@ pub(super) fn save() -> OperationSpec {
             Content::Problem,
         ),
     ];
-    let etag = if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
-    write_operation(&[FENCE, etag.required()], &responses).value_body()
+    let if_match_header =
+        if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
+    write_operation(&[FENCE, if_match_header.required()], &responses).value_body()
 }
 
 pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[

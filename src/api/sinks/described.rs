@@ -1,5 +1,5 @@
-//! The OpenAPI descriptions of the `/v1/sinks` routes. Each public function is named after the
-//! handler that it describes.
+//! Describes the `/v1/sinks` routes for the OpenAPI document. Each public function is named after
+//! the handler that it describes.
 
 use schemars::JsonSchema;
 use serde_json::{Value, json};
@@ -29,8 +29,9 @@ const OUTCOME_UNKNOWN: ResponseSpec = (
 const DISK_FULL: ResponseSpec = (507, "The disk is full", Content::Problem);
 const EXAMPLE_EVENT_ID: &str = "2026-12-01T14.1.11.1.3f9c.0.4b4";
 
-fn sink_route(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
-    let refusals = [
+/// Describes a sink route, adding the common 400, 404 and 422 responses.
+fn describe_route(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
+    let errors = [
         (400, "The request is malformed", Content::Problem),
         (404, "There is no such sink", Content::Problem),
         (
@@ -39,23 +40,23 @@ fn sink_route(parameters: &[Parameter], responses: &[ResponseSpec]) -> Operation
             Content::Problem,
         ),
     ];
-    describe::from_responses(&refusals)
+    describe::from_responses(&errors)
         .with_responses(responses)
         .with_parameters(parameters)
 }
 
-fn sink_route_with_body<T: JsonSchema>(
+fn describe_route_with_body<T: JsonSchema>(
     example: Value,
     responses: &[ResponseSpec],
 ) -> OperationSpec {
     let too_large = (413, "The document is larger than 2 MiB", Content::Problem);
-    sink_route(&[], responses)
+    describe_route(&[], responses)
         .with_responses(&[too_large, OUTCOME_UNKNOWN, DISK_FULL])
         .json_body::<T>(example)
 }
 
-const fn limit_parameter(text: &'static str, max: usize) -> Parameter {
-    parameter::query("limit", text, ParameterType::UpTo(max), "100")
+const fn limit_parameter(description: &'static str, max: usize) -> Parameter {
+    parameter::query("limit", description, ParameterType::UpTo(max), "100")
 }
 
 const AFTER_PARAMETER: Parameter = parameter::query(
@@ -66,7 +67,7 @@ const AFTER_PARAMETER: Parameter = parameter::query(
 );
 
 pub(super) fn show() -> OperationSpec {
-    sink_route(&[], &[SINK_RESPONSE])
+    describe_route(&[], &[SINK_RESPONSE])
 }
 
 pub(super) fn define() -> OperationSpec {
@@ -90,11 +91,11 @@ pub(super) fn remove() -> OperationSpec {
         OUTCOME_UNKNOWN,
         DISK_FULL,
     ];
-    sink_route(REMOVE_PARAMETERS, &responses)
+    describe_route(REMOVE_PARAMETERS, &responses)
 }
 
 pub(super) fn apply_action() -> OperationSpec {
-    sink_route(&[], &[SINK_RESPONSE, OUTCOME_UNKNOWN, DISK_FULL])
+    describe_route(&[], &[SINK_RESPONSE, OUTCOME_UNKNOWN, DISK_FULL])
 }
 
 pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
@@ -122,7 +123,7 @@ pub(super) fn next_batch() -> OperationSpec {
         "A batch of CloudEvents; `batch` is null if there are none",
         Content::json::<BatchView>(),
     );
-    sink_route(
+    describe_route(
         NEXT_PARAMETERS,
         &[
             batch,
@@ -132,16 +133,19 @@ pub(super) fn next_batch() -> OperationSpec {
 }
 
 pub(super) fn acknowledge_batch() -> OperationSpec {
-    let forgotten = (
+    let batch_lost = (
         409,
         "A machine is down or has restarted; its events will be redelivered",
         Content::Problem,
     );
     let responses = [
         (204, "The confirmation is on disk", Content::Nothing),
-        forgotten,
+        batch_lost,
     ];
-    sink_route_with_body::<SinkConfirmation>(json!({ "batch": "the batch of `next`" }), &responses)
+    describe_route_with_body::<SinkConfirmation>(
+        json!({ "batch": "the batch of `next`" }),
+        &responses,
+    )
 }
 
 pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
@@ -160,7 +164,7 @@ pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn balance() -> OperationSpec {
-    sink_route(
+    describe_route(
         BALANCE_PARAMETERS,
         &[(
             200,
@@ -183,14 +187,17 @@ pub(super) const IDS_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn list_delivered_ids() -> OperationSpec {
-    sink_route(
+    describe_route(
         IDS_PARAMETERS,
         &[(200, "A page of ids", Content::json::<IdsView>())],
     )
 }
 
 pub(super) fn resend() -> OperationSpec {
-    sink_route_with_body::<ResendRequest>(json!({ "from": "2026-12-01T14" }), &[AFFECTED_RESPONSE])
+    describe_route_with_body::<ResendRequest>(
+        json!({ "from": "2026-12-01T14" }),
+        &[AFFECTED_RESPONSE],
+    )
 }
 
 pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
@@ -202,7 +209,7 @@ pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn list_parked() -> OperationSpec {
-    sink_route(
+    describe_route(
         PAGE_PARAMETERS,
         &[(
             200,
@@ -213,7 +220,7 @@ pub(super) fn list_parked() -> OperationSpec {
 }
 
 pub(super) fn list_waiting() -> OperationSpec {
-    sink_route(
+    describe_route(
         PAGE_PARAMETERS,
         &[(
             200,
@@ -224,9 +231,12 @@ pub(super) fn list_waiting() -> OperationSpec {
 }
 
 pub(super) fn park() -> OperationSpec {
-    sink_route_with_body::<ParkRequest>(json!({ "ids": [EXAMPLE_EVENT_ID] }), &[AFFECTED_RESPONSE])
+    describe_route_with_body::<ParkRequest>(
+        json!({ "ids": [EXAMPLE_EVENT_ID] }),
+        &[AFFECTED_RESPONSE],
+    )
 }
 
 pub(super) fn retry_or_drop() -> OperationSpec {
-    sink_route_with_body::<ParkedSelection>(json!({ "all": true }), &[AFFECTED_RESPONSE])
+    describe_route_with_body::<ParkedSelection>(json!({ "all": true }), &[AFFECTED_RESPONSE])
 }
