@@ -172,16 +172,13 @@ impl Backups {
                 .as_ref()
                 .map(|it| it.keep)
                 .or(settings.s3_backups.as_ref().map(|it| it.keep));
-            let expiry_ms = self
-                .coverage
-                .newest_ms()
-                .zip(keep)
-                .filter(|_| is_replaced)
-                .map(|(newest_ms, keep)| {
-                    newest_ms.saturating_sub(
-                        time::millis(settings.backup_every).saturating_mul(keep as u64),
-                    )
-                });
+            let expiry_ms = match (self.coverage.newest_ms(), keep) {
+                (Some(newest_ms), Some(keep)) if is_replaced => {
+                    let kept_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
+                    Some(newest_ms.saturating_sub(kept_ms))
+                }
+                _ => None,
+            };
             self.tidy(move || {
                 expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
                 dir.reclaim()

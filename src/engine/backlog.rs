@@ -23,14 +23,16 @@ pub(crate) struct Origin {
 /// The deferred turns, by sender. All times come from the monotonic clock.
 pub(crate) struct Backlog<T> {
     paused: BTreeMap<u64, PausedSender<T>>,
+    /// The CPU time that each sender has used in the current round of the event loop.
     round_cpu: BTreeMap<u64, Duration>,
+    /// Counts the deferred turns, so that those of one call keep their order.
     arrivals: u64,
 }
 
 struct PausedSender<T> {
     until: Duration,
-    /// Keyed by call number, then by arrival. The oldest call runs first, because otherwise all
-    /// calls would time out together.
+    /// The turns are keyed by call number, then by arrival. The oldest call runs first, because
+    /// otherwise all calls would time out together.
     turns: BTreeMap<(u64, u64), T>,
 }
 
@@ -65,6 +67,7 @@ impl<T> Backlog<T> {
         } else {
             return;
         };
+
         self.paused
             .entry(sender)
             .or_insert(PausedSender {
@@ -91,7 +94,7 @@ impl<T> Backlog<T> {
             .is_some_and(|paused| !paused.turns.is_empty())
     }
 
-    /// When the next waiting turn is due.
+    /// Returns the time at which the next deferred turn is due.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.paused
             .values()
@@ -100,7 +103,7 @@ impl<T> Backlog<T> {
             .min()
     }
 
-    /// Among the senders with deferred turns, the one whose pause ends first.
+    /// Returns the sender whose pause ends first, among those with deferred turns.
     fn earliest_waiting_sender(&mut self) -> Option<&mut PausedSender<T>> {
         self.paused
             .values_mut()
@@ -114,15 +117,16 @@ impl<T> Backlog<T> {
         }
     }
 
-    /// The next turn of the sender whose pause ends first, if it ends by `time`.
+    /// Takes the next turn of the sender whose pause ends first, if that pause ends by `time`.
     pub(crate) fn take_due(&mut self, time: Duration) -> Option<T> {
         self.paused
             .retain(|_, paused| paused.until > time || !paused.turns.is_empty());
-        let (_, turn) = self
-            .earliest_waiting_sender()
-            .filter(|paused| paused.until <= time)?
-            .turns
-            .pop_first()?;
+
+        let earliest = self.earliest_waiting_sender()?;
+        if earliest.until > time {
+            return None;
+        }
+        let (_, turn) = earliest.turns.pop_first()?;
         Some(turn)
     }
 }
@@ -157,7 +161,9 @@ mod tests {
 
         let deferred = [2, 2, 3].map(|turns| {
             backlog.begin_round();
-            (0..turns).for_each(|_| backlog.record_turn(1, ms(4), || ms(1000)));
+            for _ in 0..turns {
+                backlog.record_turn(1, ms(4), || ms(1000));
+            }
             backlog.defer(Origin { sender: 1, call: 1 }, || ())
         });
         assert_eq!(

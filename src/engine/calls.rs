@@ -50,7 +50,7 @@ pub(crate) struct Call {
     cpu: Cell<Duration>,
     log_messages: Cell<u32>,
     /// The last error that the call passed to `console.error`.
-    logged: RefCell<Option<Exception>>,
+    logged_error: RefCell<Option<Exception>>,
     /// The call was cancelled, or it or another call of its device exceeded a limit. None of its
     /// code may run again.
     is_stopped: Cell<bool>,
@@ -59,7 +59,7 @@ pub(crate) struct Call {
 /// A nested request that awaits its reply.
 struct PendingRequest {
     call: Rc<Call>,
-    sent: Duration,
+    sent_at: Duration,
     /// The request goes to Ringfort itself, which usually replies at once, and not to an external
     /// server.
     is_internal: bool,
@@ -81,12 +81,15 @@ pub(crate) struct Calls {
     /// Pending timers, keyed by the microsecond at which they are due. That key is also the timer's
     /// id.
     timers: BTreeMap<u64, Rc<Call>>,
+    /// The call whose turn is running, or ran last.
     current: Rc<Call>,
-    turn_began: Duration,
+    /// The thread's CPU time at the end of the previous turn, from which the current turn is
+    /// charged.
+    turn_start_cpu: Duration,
     /// The current turn handles a transient error response.
     follows_error: bool,
     /// The thread's CPU time when the watchdog timer was last reset.
-    armed: Option<Duration>,
+    watchdog_armed_at: Option<Duration>,
     /// The limit that the current turn has exceeded, with the exception whose stack shows where.
     exceeded: Option<(Cause, ThrownError)>,
 }
@@ -149,6 +152,8 @@ impl Calls {
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
         signals::RUNNING_CALL.store(call.number, Ordering::Relaxed);
+
+        // A job's CPU limit applies between two awaits, so each of its turns starts from zero.
         if self.runs_jobs && self.open.contains_key(&call.number) {
             call.cpu.take();
         }
@@ -156,20 +161,22 @@ impl Calls {
 
         if self.runs_jobs
             || self
-                .armed
-                .is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU)
+                .watchdog_armed_at
+                .is_none_or(|armed_at| self.turn_start_cpu - armed_at >= REARM_AFTER_CPU)
         {
-            self.armed = Some(self.turn_began);
+            self.watchdog_armed_at = Some(self.turn_start_cpu);
             sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
         }
     }
 
     /// The interrupt handler, which QuickJS calls every few thousand instructions.
     pub(crate) fn must_interrupt(&mut self) -> bool {
-        let used = read_clock(ClockId::ThreadCPUTime) - self.turn_began;
+        let used = read_clock(ClockId::ThreadCPUTime) - self.turn_start_cpu;
         if used >= FLUSH_AFTER_CPU {
-            let _next_read_fails_too = self.output.flush();
+            // A broken socket also fails the next read, which ends the process.
+            let _best_effort = self.output.flush();
         }
+
         if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
             self.exceeded
                 .get_or_insert((Cause::OutOfCpu, ThrownError::default()));
@@ -190,10 +197,11 @@ impl Calls {
     /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and
     /// the process starts draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
-        let began = std::mem::replace(&mut self.turn_began, read_clock(ClockId::ThreadCPUTime));
+        let start_cpu =
+            std::mem::replace(&mut self.turn_start_cpu, read_clock(ClockId::ThreadCPUTime));
         self.current
             .cpu
-            .update(|cpu| cpu + (self.turn_began - began));
+            .update(|cpu| cpu + (self.turn_start_cpu - start_cpu));
         self.follows_error = false;
 
         self.exceeded_limit();
@@ -212,23 +220,23 @@ impl Calls {
             let sender = self.current.sender;
             for (call, sibling) in self
                 .open
-                .extract_if(.., |_, it| sender.is_some() && it.sender == sender)
+                .extract_if(.., |_, other| sender.is_some() && other.sender == sender)
             {
                 sibling.is_stopped.set(true);
                 self.output.send(&ToNode::Refused { call, status: 429 });
             }
         }
-        self.turn_began - began
+        self.turn_start_cpu - start_cpu
     }
 
     /// Returns whether the current turn has exceeded a limit. If so, the exception is only a
     /// symptom, and just its stack is kept.
     fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
-        let Some(known) = self.exceeded_limit() else {
+        let Some(reported) = self.exceeded_limit() else {
             return false;
         };
-        if known.stack.is_empty() {
-            known.stack.clone_from(&exception.thrown.stack);
+        if reported.stack.is_empty() {
+            reported.stack.clone_from(&exception.thrown.stack);
         }
         true
     }
@@ -237,9 +245,10 @@ impl Calls {
         let Some(call) = self.open.remove(&number) else {
             return;
         };
+
         if status == 500 {
             self.report_if_caused_by_other_call(number);
-            let logged = call.logged.take().unwrap_or_default();
+            let logged = call.logged_error.take().unwrap_or_default();
             if let Some(status) = logged.excused_status {
                 return self.output.send(&ToNode::Refused {
                     call: number,
@@ -254,6 +263,7 @@ impl Calls {
                 });
             }
         }
+
         self.output.send(&ToNode::Responded {
             call: number,
             status,
@@ -262,9 +272,11 @@ impl Calls {
     }
 
     pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
-        if (call == self.current.number && self.attribute_to_exceeded_limit(&exception))
-            || self.open.remove(&call).is_none()
-        {
+        // If the call has exceeded a limit, `end_turn` reports that instead.
+        if call == self.current.number && self.attribute_to_exceeded_limit(&exception) {
+            return;
+        }
+        if self.open.remove(&call).is_none() {
             return;
         }
 
@@ -301,19 +313,25 @@ impl Calls {
     }
 
     pub(crate) fn record_logged_error(&self, exception: Exception) {
-        self.current.logged.replace(Some(exception));
+        self.current.logged_error.replace(Some(exception));
     }
 
     pub(crate) fn log(&mut self, level: &str, parts: &[String]) {
-        let mut room = TEXT_BYTES_MAX;
-        let fitting = parts.iter().map_while(|part| {
-            let kept = wire::truncate(part, room.checked_sub(1)?);
-            room -= kept.len() + 1;
-            Some(kept)
-        });
+        // Each part also counts one byte for a separator.
+        let mut remaining_bytes = TEXT_BYTES_MAX;
+        let mut kept_parts = Vec::new();
+        for part in parts {
+            if remaining_bytes == 0 {
+                break;
+            }
+            let kept = wire::truncate(part, remaining_bytes - 1);
+            remaining_bytes -= kept.len() + 1;
+            kept_parts.push(kept);
+        }
+
         self.send_within_log_limit(&ToNode::Log {
             level,
-            parts: fitting.collect(),
+            parts: kept_parts,
         });
     }
 
@@ -343,11 +361,12 @@ impl Calls {
         let Some(call) = self.open.get(&number) else {
             return false;
         };
+
         self.requests.insert(
             request,
             PendingRequest {
                 call: Rc::clone(call),
-                sent: now(),
+                sent_at: now(),
                 is_internal: path.starts_with('/'),
             },
         );
@@ -369,8 +388,8 @@ impl Calls {
         Some(&self.requests.get(&request)?.call)
     }
 
-    /// The senders of the calls that wait for Ringfort, and so will soon run again. Other calls
-    /// wait for an external server or a timer.
+    /// Returns the senders of the calls that wait for Ringfort, and so will soon run again. Other
+    /// calls wait for an external server or a timer.
     pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
         self.requests
             .values()
@@ -388,10 +407,10 @@ impl Calls {
     /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504
     /// reply counts as a stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
-        let PendingRequest { call, sent, .. } = self.requests.remove(&request)?;
+        let PendingRequest { call, sent_at, .. } = self.requests.remove(&request)?;
         let now = read_clock(ClockId::Monotonic);
         self.follows_error = matches!(status, 429 | 503 | 504 | 507);
-        if matches!(status, 503 | 504) || now - sent >= STALL_THRESHOLD {
+        if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
             self.last_stall = Some(now);
         }
         Some(call)
@@ -426,43 +445,48 @@ impl Calls {
     }
 
     /// Fails the calls that have timed out, and returns the timers that are due.
+    /// `has_deferred_turns` checks whether a sender has turns in the backlog.
     pub(crate) fn take_due(
         &mut self,
-        is_waiting: impl Fn(Option<u64>) -> bool,
+        has_deferred_turns: impl Fn(Option<u64>) -> bool,
     ) -> Vec<(u64, Rc<Call>)> {
         let now = read_clock(ClockId::Monotonic);
-        for (call, late) in self.open.extract_if(.., |_, call| call.deadline <= now) {
-            let is_excused = now - late.deadline >= STALL_THRESHOLD
-                || is_waiting(late.sender)
+        for (call, overdue) in self.open.extract_if(.., |_, call| call.deadline <= now) {
+            // The app is not blamed if this process, the backlog or a slow reply has delayed the
+            // call.
+            let is_excused = now - overdue.deadline >= STALL_THRESHOLD
+                || has_deferred_turns(overdue.sender)
                 || self
                     .last_stall
-                    .is_some_and(|at| at + CALL_TIMEOUT >= late.deadline)
+                    .is_some_and(|at| at + CALL_TIMEOUT >= overdue.deadline)
                 || self
                     .requests
                     .values()
-                    .any(|request| now - request.sent >= STALL_THRESHOLD);
+                    .any(|request| now - request.sent_at >= STALL_THRESHOLD);
             self.is_draining |= !is_excused;
-            self.output.send(&match is_excused {
-                true => ToNode::Refused { call, status: 504 },
-                false => ToNode::Failed {
+
+            let message = if is_excused {
+                ToNode::Refused { call, status: 504 }
+            } else {
+                ToNode::Failed {
                     call,
                     cause: Cause::OutOfTime,
                     thrown: ThrownError::default(),
-                },
-            });
+                }
+            };
+            self.output.send(&message);
         }
 
-        let next = || {
-            Some(
-                self.timers
-                    .first_entry()
-                    .filter(|first| Duration::from_micros(*first.key()) <= now)?
-                    .remove_entry(),
-            )
-        };
-        std::iter::from_fn(next).collect()
+        let mut due_timers = Vec::new();
+        while let Some(timer) = self.timers.first_entry()
+            && Duration::from_micros(*timer.key()) <= now
+        {
+            due_timers.push(timer.remove_entry());
+        }
+        due_timers
     }
 
+    /// Returns the time until the next timer or call deadline.
     pub(crate) fn next_due_in(&self) -> Option<Duration> {
         let timer = self
             .timers

@@ -76,31 +76,31 @@ struct EventLoop<'js> {
 }
 
 pub(crate) fn run() -> io::Result<()> {
-    let failed = |error: rquickjs::Error| io::Error::other(error.to_string());
+    let to_io_error = |error: rquickjs::Error| io::Error::other(error.to_string());
     let calls = Rc::new(RefCell::new(Calls::default()));
     let collector = GcTrigger::default();
     let heap = Heap::new(Rc::clone(&calls.borrow().overflowed), collector.clone());
-    let runtime = Runtime::new_with_alloc(heap).map_err(failed)?;
+    let runtime = Runtime::new_with_alloc(heap).map_err(to_io_error)?;
 
-    let interrupted = Rc::clone(&calls);
+    let handler_calls = Rc::clone(&calls);
     runtime.set_interrupt_handler(Some(Box::new(move || {
-        interrupted.borrow_mut().must_interrupt()
+        handler_calls.borrow_mut().must_interrupt()
     })));
     runtime.set_host_promise_rejection_tracker(Some(Box::new(
         |ctx, promise, reason, is_handled| {
-            let track = ctx.globals().get::<_, Function>(ON_REJECTION);
-            if track
-                .and_then(|track| track.call::<_, ()>((promise, reason, is_handled)))
-                .is_err()
-            {
+            let result = ctx
+                .globals()
+                .get::<_, Function>(ON_REJECTION)
+                .and_then(|tracker| tracker.call::<_, ()>((promise, reason, is_handled)));
+            if result.is_err() {
                 ctx.catch();
             }
         },
     )));
 
-    let context = Context::full(&runtime).map_err(failed)?;
+    let context = Context::full(&runtime).map_err(to_io_error)?;
     context.with(|ctx| collector.attach(&ctx));
-    let served = context.with(|ctx| match EventLoop::new(ctx.clone(), Rc::clone(&calls)) {
+    let result = context.with(|ctx| match EventLoop::new(ctx.clone(), Rc::clone(&calls)) {
         Ok(event_loop) => event_loop.serve(),
         Err(error) => {
             let thrown = natives::exception_from_error(&ctx, error).thrown;
@@ -116,13 +116,15 @@ pub(crate) fn run() -> io::Result<()> {
 
     // The process ends now, so freeing each object would be wasted.
     std::mem::forget(context);
-    served
+    result
 }
 
 impl<'js> EventLoop<'js> {
     fn new(ctx: Ctx<'js>, calls: Rc<RefCell<Calls>>) -> Result<Self> {
         ctx.globals()
             .set("__ringfortNative", natives::create_bindings(&ctx, &calls)?)?;
+
+        // `host.js` is the last module, so its exports remain in `host`.
         let mut host = ctx.globals();
         for (name, code) in PRELUDE {
             let (module, evaluated) =
@@ -130,6 +132,7 @@ impl<'js> EventLoop<'js> {
             evaluated.finish::<()>()?;
             host = module.namespace()?;
         }
+
         Ok(Self {
             ctx,
             calls,
@@ -170,11 +173,13 @@ impl<'js> EventLoop<'js> {
                     self.fire_timer(timer, call);
                 }
             }
+
             self.run_backlog(is_idle)?;
         }
     }
 
-    /// How long to wait for the node, and whether the backlog holds the only work that is left.
+    /// Returns how long to wait for the node, and whether the backlog holds the only work that is
+    /// left.
     fn next_wait(&self) -> (Option<Duration>, bool) {
         let (calls, backlog) = (self.calls.borrow(), self.backlog.borrow());
         let Some(due) = backlog.next_due() else {
@@ -224,16 +229,16 @@ impl<'js> EventLoop<'js> {
     /// Runs the deferred turns that are due. An idle process ends the next pause early. Each sender
     /// gets at most one long turn.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
-        let began = now();
+        let round_start = now();
         if is_idle {
             self.backlog.borrow_mut().end_earliest_pause();
         }
 
         loop {
-            let Some((since, turn)) = self.backlog.borrow_mut().take_due(began) else {
+            let Some((deferred_at, turn)) = self.backlog.borrow_mut().take_due(round_start) else {
                 return Ok(());
             };
-            let waited = now() - since;
+            let waited = now() - deferred_at;
             self.calls.borrow_mut().record_stall_if_long(waited);
 
             match turn {
@@ -366,6 +371,7 @@ impl<'js> EventLoop<'js> {
             let exception = natives::exception_from_error(&self.ctx, error);
             self.calls.borrow_mut().report_unhandled(exception);
         }
+
         while let Err(error) = self.ctx.drain_jobs() {
             let exception = error
                 .into_value(&self.ctx)

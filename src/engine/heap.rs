@@ -35,7 +35,8 @@ pub(crate) struct Heap {
 pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
 impl GcTrigger {
-    /// `ctx` must belong to the runtime that allocates from this collector's heap.
+    /// Attaches the trigger to the runtime of `ctx`. That must be the runtime that allocates from
+    /// the heap that holds this trigger.
     pub(crate) fn attach(&self, ctx: &Ctx<'_>) {
         // SAFETY: the context is alive.
         self.0.set(NonNull::new(unsafe {
@@ -62,31 +63,37 @@ impl Heap {
         }
     }
 
-    /// Accounts for a block that changes from `old` to `new` bytes, and allocates it unless the
-    /// headroom is used up. `allocate` must return null, or a block of [`RustAllocator`] that
-    /// replaces one of `old` bytes.
-    fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
-        let wanted = (self.bytes - old).saturating_add(new);
+    /// Accounts for a block that changes from `old_bytes` to `new_bytes`, and allocates it unless
+    /// the headroom is used up. `allocate` must return null, or a block of [`RustAllocator`] that
+    /// replaces one of `old_bytes`.
+    fn resize(
+        &mut self,
+        old_bytes: usize,
+        new_bytes: usize,
+        allocate: impl FnOnce() -> *mut u8,
+    ) -> *mut u8 {
+        let total_bytes = (self.bytes - old_bytes).saturating_add(new_bytes);
+
+        // Request a collection when the heap has grown halfway from its floor to the limit.
         self.floor_bytes = self.floor_bytes.min(self.bytes);
-        if wanted
-            > self
-                .floor_bytes
-                .midpoint(HEAP_BYTES_MAX)
-                .max(self.floor_bytes + COLLECTION_STEP_BYTES)
-        {
-            self.floor_bytes = wanted;
+        let collection_threshold = self
+            .floor_bytes
+            .midpoint(HEAP_BYTES_MAX)
+            .max(self.floor_bytes + COLLECTION_STEP_BYTES);
+        if total_bytes > collection_threshold {
+            self.floor_bytes = total_bytes;
             self.collector.request();
         }
 
-        let is_refused = wanted > HEAP_BYTES_MAX + HEADROOM_BYTES;
-        if is_refused || (self.bytes..wanted).contains(&HEAP_BYTES_MAX) {
+        let is_refused = total_bytes > HEAP_BYTES_MAX + HEADROOM_BYTES;
+        if is_refused || (self.bytes..total_bytes).contains(&HEAP_BYTES_MAX) {
             self.overflowed.set(true);
         }
 
         let block = if is_refused { null_mut() } else { allocate() };
         if !block.is_null() {
             // SAFETY: `allocate` returned the block, so it comes from `RustAllocator`.
-            self.bytes = self.bytes - old + unsafe { RustAllocator::usable_size(block) };
+            self.bytes = self.bytes - old_bytes + unsafe { RustAllocator::usable_size(block) };
         }
         block
     }

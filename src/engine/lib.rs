@@ -22,8 +22,8 @@ pub const COMMAND: &str = "engine";
 /// Serves until the node closes the socket. It must be the first and only thing that the process
 /// does.
 pub fn run() -> io::Result<()> {
-    // The first read of a clock locates the vDSO, which the sandbox would prevent. Each read would
-    // be a system call.
+    // The first read of a clock locates the vDSO, which the sandbox would prevent. Without this
+    // early read, every later one would be a system call.
     calls::now();
 
     if let Err(error) = sandbox::enter() {

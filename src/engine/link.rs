@@ -21,19 +21,19 @@ impl Output {
     pub(crate) fn send(&mut self, message: &ToNode<'_>) {
         wire::write(&mut self.0, message);
         if self.0.len() >= BUFFER_BYTES {
-            let _next_read_fails_too = self.flush();
+            // A broken socket also fails the next read, which ends the process.
+            let _best_effort = self.flush();
         }
     }
 
     pub(crate) fn flush(&mut self) -> io::Result<()> {
-        let waiting = self.0.drain(..);
-        let mut rest = waiting.as_slice();
+        let buffered = self.0.drain(..);
+        let mut rest = buffered.as_slice();
 
         IS_WRITING.store(true, Ordering::SeqCst);
         while !rest.is_empty() {
-            rest = rest
-                .split_at(retry_on_intr(|| rustix::io::write(io::stdin(), rest))?)
-                .1;
+            let written = retry_on_intr(|| rustix::io::write(io::stdin(), rest))?;
+            rest = rest.split_at(written).1;
         }
         IS_WRITING.store(false, Ordering::SeqCst);
         Ok(())

@@ -77,15 +77,20 @@ pub(crate) fn exception_from_error(ctx: &Ctx<'_>, error: Error) -> Exception {
     }
 }
 
-/// An app can throw any value, and its getters can throw again.
+/// Converts a thrown value. An app can throw any value, and the value's getters can throw again.
 pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
     let thrown = ThrownError {
         causes: causes_of(value).iter().map(describe_thrown).collect(),
         ..describe_thrown(value)
     };
 
-    let status = member(value, "status").filter(|_| thrown.class == "RingfortError");
-    let status = status.and_then(|status| status.as_int()?.try_into().ok());
+    let status: Option<u16> = match member(value, "status") {
+        Some(status) if thrown.class == "RingfortError" => {
+            status.as_int().and_then(|number| number.try_into().ok())
+        }
+        _ => None,
+    };
+
     // `method_failed` is not blamed on this call either, because the method's own process has
     // already reported that failure.
     let is_excused = |status: &u16| {
@@ -98,8 +103,10 @@ pub(crate) fn exception_from_value(value: &Value<'_>) -> Exception {
 }
 
 fn describe_thrown(value: &Value<'_>) -> ThrownError {
-    let message = member(value, "message")
-        .map_or_else(|| describe_value(value), |message| text_of(Some(message)));
+    let message = match member(value, "message") {
+        Some(message) => text_of(Some(message)),
+        None => describe_value(value),
+    };
     ThrownError {
         class: text_of(member(value, "name")),
         message,
@@ -108,19 +115,20 @@ fn describe_thrown(value: &Value<'_>) -> ThrownError {
     }
 }
 
-/// Describes a value that is no error. The cost must not grow with its size, or it would hide the
-/// app's failure behind an exceeded limit.
+/// Describes a thrown value that has no `message`. The cost must not grow with its size, or it
+/// would hide the app's failure behind an exceeded limit.
 fn describe_value(value: &Value<'_>) -> String {
     const MEMBERS_MAX: usize = 8;
 
-    let Some(object) = value.as_object().filter(|_| !value.is_function()) else {
-        return text_of(Some(value.clone()));
+    let object = match value.as_object() {
+        Some(object) if !value.is_function() => object,
+        _ => return text_of(Some(value.clone())),
     };
     if let Some(length) = member(value, "length").and_then(|length| length.as_number()) {
         return format!("a list of {length} items");
     }
 
-    // The node reads the members from JSON, to tell reports apart.
+    // The node reads the members from JSON, to distinguish reports.
     let ctx = value.ctx();
     let as_json = || -> Result<Option<rquickjs::String<'_>>> {
         let summary = rquickjs::Object::new(ctx.clone())?;
@@ -140,13 +148,15 @@ fn describe_value(value: &Value<'_>) -> String {
             ctx.json_stringify(summary)
         }
     };
+
     let json = as_json().inspect_err(|_| drop(ctx.catch())).ok().flatten();
     text_of(Some(
         json.map_or_else(|| value.clone(), rquickjs::String::into_value),
     ))
 }
 
-/// The node masks a secret that was cut only if an ellipsis follows it.
+/// Truncates a long text and appends an ellipsis. The node masks a truncated secret only if an
+/// ellipsis follows it.
 fn shorten(text: &str) -> String {
     const BYTES_MAX: usize = 200;
 
@@ -157,7 +167,8 @@ fn shorten(text: &str) -> String {
     }
 }
 
-/// The nearest ones come first. The limit also ends a cycle.
+/// Collects an error's chain of `cause` and its `errors`, the nearest first. The limit on their
+/// number also ends a cycle.
 fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
     const CAUSES_MAX: usize = 4;
 
@@ -168,14 +179,17 @@ fn causes_of<'js>(error: &Value<'js>) -> Vec<Value<'js>> {
         };
         found.extend(member(&error, "cause"));
 
-        let errors = member(&error, "errors").filter(|_| error.is_error());
-        found.extend(
-            (0..CAUSES_MAX).filter_map(|index| member(errors.as_ref()?, &index.to_string())),
-        );
+        if let Some(errors) = member(&error, "errors")
+            && error.is_error()
+        {
+            found.extend((0..CAUSES_MAX).filter_map(|index| member(&errors, &index.to_string())));
+        }
     }
     found.into_iter().skip(1).take(CAUSES_MAX).collect()
 }
 
+/// Reads a property of an object. If its getter throws, this discards the exception and returns
+/// `None`.
 fn member<'js>(value: &Value<'js>, name: &str) -> Option<Value<'js>> {
     value
         .as_object()?
@@ -217,7 +231,7 @@ fn checked_content<'c>(
 /// Creates the JavaScript object that holds all native functions.
 pub(crate) fn create_bindings<'js>(
     ctx: &Ctx<'js>,
-    shared: &Rc<RefCell<Calls>>,
+    shared_calls: &Rc<RefCell<Calls>>,
 ) -> Result<Object<'js>> {
     let native = web::create_bindings(ctx)?;
     crypto::add_to(&native)?;
@@ -225,20 +239,21 @@ pub(crate) fn create_bindings<'js>(
     native.set("makeUndetectable", Func::from(heap::make_undetectable))?;
 
     native.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
-    let calls = Rc::clone(shared);
+
+    let calls = Rc::clone(shared_calls);
     native.set(
         "senderOf",
         Func::from(move |call: u64| calls.borrow().sender_of(call)),
     )?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
         checked_content(&ctx, 0, &headers, &body)
             .map(|content| calls.borrow_mut().respond(call, status, content))
     };
     native.set("respond", Func::from(respond))?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let request = move |ctx: Ctx<'js>,
                         request: u64,
                         call: u64,
@@ -255,23 +270,25 @@ pub(crate) fn create_bindings<'js>(
     };
     native.set("request", Func::from(request))?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     native.set(
         "fail",
         Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)),
     )?;
-    let calls = Rc::clone(shared);
+
+    let calls = Rc::clone(shared_calls);
     native.set(
         "noteUnhandled",
         Func::from(move |error: Exception| calls.borrow_mut().report_unhandled(error)),
     )?;
-    let calls = Rc::clone(shared);
+
+    let calls = Rc::clone(shared_calls);
     native.set(
         "noteLogged",
         Func::from(move |error: Exception| calls.borrow().record_logged_error(error)),
     )?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let log = move |level: Text, parts: Vec<Text>| {
         calls.borrow_mut().log(
             &level.0,
@@ -280,7 +297,7 @@ pub(crate) fn create_bindings<'js>(
     };
     native.set("log", Func::from(log))?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let alarm = move |name: Text, is_on: bool| {
         calls.borrow_mut().output.send(&ToNode::Alarm {
             name: &name.0,
@@ -289,7 +306,7 @@ pub(crate) fn create_bindings<'js>(
     };
     native.set("alarm", Func::from(alarm))?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let missing_secret = move |call: u64, name: Text| {
         calls.borrow_mut().output.send(&ToNode::MissingSecret {
             call,
@@ -298,14 +315,15 @@ pub(crate) fn create_bindings<'js>(
     };
     native.set("missingSecret", Func::from(missing_secret))?;
 
-    let calls = Rc::clone(shared);
+    let calls = Rc::clone(shared_calls);
     let set_timer = move |ms: f64| {
         calls
             .borrow_mut()
             .set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default())
     };
     native.set("setTimer", Func::from(set_timer))?;
-    let calls = Rc::clone(shared);
+
+    let calls = Rc::clone(shared_calls);
     native.set(
         "clearTimer",
         Func::from(move |id: u64| calls.borrow_mut().clear_timer(id)),

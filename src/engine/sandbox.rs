@@ -40,12 +40,13 @@ const ALLOWED_SYSCALLS: &[libc::c_long] = &[
 
 /// Installs the seccomp filter, and verifies that opening files and sockets then fails.
 pub(crate) fn enter() -> io::Result<()> {
-    // When memory runs out, the kernel should end this process and not the node.
-    let _without_proc = std::fs::write("/proc/self/oom_score_adj", "1000");
+    // When memory runs out, the kernel should end this process and not the node. The write fails
+    // where `/proc` is unavailable, which is harmless.
+    let _best_effort = std::fs::write("/proc/self/oom_score_adj", "1000");
 
     signals::install_handler()?;
 
-    let program = filter().map_err(io::Error::other)?;
+    let program = build_filter().map_err(io::Error::other)?;
     let len = program.len().try_into().map_err(io::Error::other)?;
     let filter = libc::sock_fprog {
         len,
@@ -88,8 +89,8 @@ pub(crate) fn enter() -> io::Result<()> {
     Ok(())
 }
 
-fn filter() -> Result<BpfProgram, BackendError> {
-    let bits = |argument, mask: i32, value: i32| {
+fn build_filter() -> Result<BpfProgram, BackendError> {
+    let masked_argument_equals = |argument, mask: i32, value: i32| {
         let masked = SeccompCmpOp::MaskedEq(mask.cast_unsigned().into());
         SeccompCondition::new(
             argument,
@@ -98,19 +99,20 @@ fn filter() -> Result<BpfProgram, BackendError> {
             value.cast_unsigned().into(),
         )
     };
-    let on_socket = SeccompRule::new(vec![bits(0, -1, libc::STDIN_FILENO)?])?;
-    let plain_memory = SeccompRule::new(vec![
-        bits(2, libc::PROT_EXEC, 0)?,
-        bits(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?,
+    let node_socket_only =
+        SeccompRule::new(vec![masked_argument_equals(0, -1, libc::STDIN_FILENO)?])?;
+    let anonymous_non_executable = SeccompRule::new(vec![
+        masked_argument_equals(2, libc::PROT_EXEC, 0)?,
+        masked_argument_equals(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?,
     ])?;
 
     let mut rules: BTreeMap<_, _> = ALLOWED_SYSCALLS
         .iter()
-        .map(|call| (*call, Vec::new()))
+        .map(|syscall| (*syscall, Vec::new()))
         .collect();
-    rules.insert(libc::SYS_read, vec![on_socket.clone()]);
-    rules.insert(libc::SYS_write, vec![on_socket]);
-    rules.insert(libc::SYS_mmap, vec![plain_memory]);
+    rules.insert(libc::SYS_read, vec![node_socket_only.clone()]);
+    rules.insert(libc::SYS_write, vec![node_socket_only]);
+    rules.insert(libc::SYS_mmap, vec![anonymous_non_executable]);
 
     let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     SeccompFilter::new(

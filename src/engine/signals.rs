@@ -95,18 +95,17 @@ fn send_snapshot(snapshot: &Snapshot) {
     write(head.as_ptr().cast(), head.len());
 
     // Pages beyond the end of the stack are unreadable, and so are the first ones after an
-    // overflow.
+    // overflow. Zeroes replace them, because the frame has a fixed length.
     for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
-        if !write(
-            snapshot.start.wrapping_add(offset) as *const c_void,
-            PAGE_BYTES,
-        ) {
+        let page = snapshot.start.wrapping_add(offset) as *const c_void;
+        if !write(page, PAGE_BYTES) {
             write(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
         }
     }
 }
 
-/// The socket blocks and all signals are masked, so this writes everything or nothing.
+/// Writes to the node, and returns whether that succeeded. The socket blocks and all signals are
+/// masked, so this writes everything or nothing.
 fn write(source: *const c_void, bytes: usize) -> bool {
     // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
     unsafe { libc::write(libc::STDIN_FILENO, source, bytes) > 0 }

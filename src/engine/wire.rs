@@ -47,8 +47,11 @@ pub struct Content<'m> {
     pub body: &'m [u8],
 }
 
-fn serialize_as_bytes<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_bytes(bytes)
+fn serialize_as_bytes<S: serde::Serializer>(
+    bytes: &&[u8],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -200,17 +203,18 @@ pub struct ThrownError {
     pub export: Option<String>,
 }
 
-/// Appends `message` to `to` as one frame.
-pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
-    let start = to.len();
-    to.extend_from_slice(&[0; 4]);
-    *to = postcard::serialize_with_flavor(message, std::mem::take(to))
+/// Appends `message` to `buffer` as one frame.
+pub fn write(buffer: &mut Vec<u8>, message: &impl Serialize) {
+    let start = buffer.len();
+    buffer.extend_from_slice(&[0; 4]);
+    *buffer = postcard::serialize_with_flavor(message, std::mem::take(buffer))
         .unwrap_or_else(|error| unreachable!("every message can be written to memory: {error}"));
-    let length = u32::try_from(to.len() - start - 4).unwrap_or(u32::MAX);
-    to.iter_mut()
-        .skip(start)
-        .zip(length.to_le_bytes())
-        .for_each(|(byte, value)| *byte = value);
+
+    // Fill in the length prefix, which is known only now.
+    let length = u32::try_from(buffer.len() - start - 4).unwrap_or(u32::MAX);
+    for (byte, value) in buffer.iter_mut().skip(start).zip(length.to_le_bytes()) {
+        *byte = value;
+    }
 }
 
 /// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not
@@ -231,20 +235,14 @@ pub(crate) fn snapshot_frame_head<'b>(
     let (prefix, message) = buffer.split_first_chunk_mut()?;
 
     // The last byte is the length of the empty stack. Replace it with the real length.
-    let fields = postcard::to_slice(
-        &ToNode::Snapshot {
-            snapshot: *snapshot,
-            stack: &[],
-        },
-        message,
-    )
-    .ok()?
-    .len()
-        - 1;
-    let length = fields
-        + postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields..)?)
-            .ok()?
-            .len();
+    let without_stack = ToNode::Snapshot {
+        snapshot: *snapshot,
+        stack: &[],
+    };
+    let fields_bytes = postcard::to_slice(&without_stack, message).ok()?.len() - 1;
+    let stack_length =
+        postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields_bytes..)?).ok()?;
+    let length = fields_bytes + stack_length.len();
 
     *prefix = u32::try_from(length + SNAPSHOT_STACK_BYTES)
         .ok()?
@@ -252,28 +250,30 @@ pub(crate) fn snapshot_frame_head<'b>(
     buffer.get(..4 + length)
 }
 
-/// Takes the first message off `from`. `None` if it has not arrived in full.
+/// Takes the first message off `input`. Returns `None` if the message has not arrived in full.
 pub fn read<'m, M: Deserialize<'m>>(
-    from: &mut &'m [u8],
+    input: &mut &'m [u8],
     bytes_max: usize,
 ) -> io::Result<Option<M>> {
-    let Some((length, rest)) = from.split_first_chunk() else {
+    let Some((length, rest)) = input.split_first_chunk() else {
         return Ok(None);
     };
     let length = u32::from_le_bytes(*length) as usize;
     if length > bytes_max {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let Some((message, rest)) = rest.split_at_checked(length) else {
         return Ok(None);
     };
-    *from = rest;
+
+    *input = rest;
     postcard::from_bytes(message)
         .map(Some)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character
+/// Returns the longest prefix of `text` that has at most `bytes_max` bytes and ends at a character
 /// boundary.
 pub fn truncate(text: &str, bytes_max: usize) -> &str {
     text.split_at(text.floor_char_boundary(bytes_max)).0

@@ -27,7 +27,7 @@ pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
 pub const SERVERS_MAX: usize = 16;
 pub const SECRETS_MAX: usize = 32;
-/// An RSA key of 8,192 bits fits in PEM form.
+/// The size limit of a secret. An RSA key of 8,192 bits fits in PEM form.
 pub const SECRET_BYTES_MAX: usize = 8 << 10;
 /// The prefix that marks a sink's name in [`DeployedVersion::jobs`].
 pub const SINK_JOB_PREFIX: &str = "sink:";
@@ -77,7 +77,7 @@ pub struct AppStateV3 {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeclaredBuckets {
     pub all: BTreeSet<String>,
-    /// Those that hold the objects of a class.
+    /// The declared buckets that hold the objects of a class.
     pub of_objects: BTreeSet<String>,
 }
 
@@ -91,14 +91,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// The URL without its path, which may hold a secret.
+    /// Returns the URL without its path, which may hold a secret.
     pub fn origin(&self) -> String {
         self.url.split('/').take(3).collect::<Vec<_>>().join("/")
     }
 }
 
-/// The name of the app's exported function, if a task's `call` or a sink's `to` has the form
-/// `app:EXPORT`. `None` for other targets, such as URLs.
+/// Returns the name of the app's exported function, if a task's `call` or a sink's `to` has the
+/// form `app:EXPORT`. Returns `None` for other targets, such as URLs.
 pub fn export_of(target: &str) -> Option<&str> {
     target
         .strip_prefix("app:")
@@ -139,7 +139,8 @@ pub struct AppAlarmState {
     pub at_ms: u64,
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change to the app's control state. It is stored in the control journal, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppCommand {
     /// Adds [`BUCKET`].
@@ -188,15 +189,15 @@ pub enum AppCommand {
 /// Requests about the app between nodes. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppRequest {
-    /// Fetch this package, check it, and try to load it.
+    /// Makes the node fetch this package, check it, and try to load it.
     Stage(PackageId),
-    /// The node's status. The node first waits briefly to reach this revision.
+    /// Requests the node's status. The node first waits briefly to reach this revision.
     Status { revision: u64 },
-    /// The log lines after these sequence numbers, which are keyed by node id.
+    /// Requests the log lines after these sequence numbers, which are keyed by node id.
     Log(BTreeMap<u64, u64>),
-    /// The call and failure counts of this revision.
+    /// Requests the call and failure counts of this revision.
     Tally { revision: u64 },
-    /// The last failed call of this object.
+    /// Requests the last failed call of this object.
     Failure { class: String, id: String },
 }
 
@@ -218,17 +219,20 @@ impl App {
 
     /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so
     /// must replace it.
-    pub fn should_publish_alarm(&self, alarm: &str, own: AppAlarmState, now_ms: u64) -> bool {
-        let known = self.alarms.get(alarm).copied().unwrap_or_default();
-        let time = |switch: AppAlarmState| {
-            Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS)
+    pub fn should_publish_alarm(&self, alarm: &str, local: AppAlarmState, now_ms: u64) -> bool {
+        let published = self.alarms.get(alarm).copied().unwrap_or_default();
+
+        // A timestamp from a wrong clock becomes `None`, which sorts before every valid one.
+        let precedence = |state: AppAlarmState| {
+            let is_plausible = state.at_ms <= now_ms + CLOCK_SKEW_MS;
+            (is_plausible.then_some(state.at_ms), state.is_on)
         };
-        own.is_on != known.is_on && (time(own), own.is_on) > (time(known), known.is_on)
+        local.is_on != published.is_on && precedence(local) > precedence(published)
     }
 }
 
 impl AppCommand {
-    /// The audit text.
+    /// Describes the command for the audit log.
     pub fn describe(&self) -> String {
         match self {
             Self::Prepare => "makes room for the packages of an app".to_owned(),

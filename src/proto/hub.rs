@@ -18,14 +18,14 @@ pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The entries in each list of the state. It is also the most requests that a site accepts in a
-/// day.
+/// The most entries in each list of [`HubState`]. It is also the most requests that a site accepts
+/// in a day.
 pub const RECORDS_MAX: usize = 16;
 /// A request that nobody has decided expires after this time, even if the hub has gone.
 pub const REQUEST_LIFETIME_MS: u64 = 14 * DAY_MS;
-/// The bundles that leave in a day without an admin's decision.
+/// The most bundles that are sent in a day without an admin's decision.
 pub const AUTOMATIC_BUNDLES_MAX: usize = 4;
-/// The new offers in a day that bring a mail.
+/// The most new offers in a day that are announced by mail.
 const OFFER_MAILS_MAX: usize = 4;
 
 /// Stored: variants are appended, never reordered.
@@ -51,13 +51,13 @@ pub struct VersionId {
 pub struct Offer {
     pub id: VersionId,
     pub notes: String,
-    /// `None` for a release in the list of `update_url`.
+    /// The offered file, or `None` for a release in the list of `update_url`.
     pub file: Option<OfferFile>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferFile {
-    /// Its key in the hub's bucket `offers`.
+    /// The file's key in the hub's bucket `offers`.
     pub key: String,
     pub sha256: [u8; 32],
 }
@@ -95,7 +95,7 @@ pub struct HubResponse {
     /// Identifies the server, without a secret.
     pub origin: String,
     pub request: Option<BundleRequest>,
-    /// At most one of each kind.
+    /// The offers, at most one of each kind.
     pub offers: Vec<Offer>,
 }
 
@@ -103,24 +103,26 @@ pub struct HubResponse {
 pub struct HubState {
     /// The server that the offers and the open request came from.
     pub origin: String,
-    /// Oldest first. At most one is open.
+    /// The requests for bundles, oldest first. At most one is open.
     pub requests: Vec<RequestRecord>,
     pub offers: Vec<Offer>,
-    /// When each of the latest versions was first offered, so that an offer that returns brings no
-    /// second mail.
+    /// When each of the latest versions was first offered, so that an offer that reappears is not
+    /// announced again.
     pub seen: Vec<(VersionId, u64)>,
-    /// Versions that have failed here or were rolled back, however they were installed.
+    /// The versions that have failed on this site or were rolled back, regardless of how they were
+    /// installed.
     pub rolled_back: Vec<VersionId>,
 }
 
-/// Stored in the control journal: variants are appended, never reordered. Each is idempotent.
+/// An idempotent change to [`HubState`]. It is stored in the control journal, so variants are
+/// appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HubCommand {
     Receive { response: HubResponse, at_ms: u64 },
     Decide { id: String, status: RequestStatus },
 }
 
-/// The news from a response that has not yet been reported to the admin.
+/// The request and the offers of a response that have not yet been reported to the admin.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct News {
     pub request: Option<BundleRequest>,
@@ -218,14 +220,20 @@ impl HubState {
                 }
             }
             HubCommand::Decide { id, status } => {
-                // Two admins may decide at once. A bundle that has left must show as sent.
-                let is_sent =
-                    |it| matches!(it, RequestStatus::Sent | RequestStatus::SentAutomatically);
+                // Two admins may decide at once. A bundle that has been sent must keep that status.
+                let is_sent = |record: &RequestRecord| {
+                    matches!(
+                        record.status,
+                        RequestStatus::Sent | RequestStatus::SentAutomatically
+                    )
+                };
                 let record = self
                     .requests
                     .iter_mut()
-                    .find(|it| it.request.id == id && !is_sent(it.status));
-                record.into_iter().for_each(|record| record.status = status);
+                    .find(|record| record.request.id == id && !is_sent(record));
+                if let Some(record) = record {
+                    record.status = status;
+                }
                 News::default()
             }
         }
@@ -242,12 +250,15 @@ impl HubState {
     }
 
     pub fn automatic_bundles_today(&self, now_ms: u64) -> usize {
-        let is_counted = |it: &&RequestRecord| {
-            it.status == RequestStatus::SentAutomatically && is_within_day(it.received_ms, now_ms)
+        let is_counted = |record: &&RequestRecord| {
+            record.status == RequestStatus::SentAutomatically
+                && is_within_day(record.received_ms, now_ms)
         };
         self.requests.iter().filter(is_counted).count()
     }
 
+    /// Updates the records of requests, and returns the request if it is new and within the daily
+    /// limit.
     fn receive_request(
         &mut self,
         request: Option<BundleRequest>,
@@ -256,34 +267,41 @@ impl HubState {
         // A withdrawn request reopens, because an older response may have been stored late. It
         // keeps its first reason.
         let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
-        for record in self
-            .requests
-            .iter_mut()
-            .filter(|it| undecided.contains(&it.status))
-        {
-            let is_asked = request
+        for record in &mut self.requests {
+            if !undecided.contains(&record.status) {
+                continue;
+            }
+
+            let is_requested = request
                 .as_ref()
                 .is_some_and(|it| it.id == record.request.id);
-            record.status = if is_asked {
+            record.status = if is_requested {
                 RequestStatus::Open
             } else {
                 RequestStatus::Withdrawn
             };
-            // The hub ends its requests by its own clock, and this site's may have been wrong.
-            if is_asked && record.status_at(at_ms) != RequestStatus::Open {
+            // The hub ends its requests by its own clock, and this site's clock may have been
+            // wrong. So a request that the hub repeats is renewed if it has expired here.
+            if is_requested && record.status_at(at_ms) != RequestStatus::Open {
                 record.received_ms = at_ms;
             }
         }
 
-        let request =
-            request.filter(|new| self.requests.iter().all(|known| known.request.id != new.id))?;
+        let request = request?;
         if self
             .requests
             .iter()
-            .filter(|it| is_within_day(it.received_ms, at_ms))
-            .count()
-            >= RECORDS_MAX
+            .any(|known| known.request.id == request.id)
         {
+            return None;
+        }
+
+        let received_today = self
+            .requests
+            .iter()
+            .filter(|record| is_within_day(record.received_ms, at_ms))
+            .count();
+        if received_today >= RECORDS_MAX {
             return None;
         }
 
@@ -296,27 +314,27 @@ impl HubState {
         Some(request)
     }
 
+    /// Stores the offers, and returns those that must be announced.
     fn receive_offers(&mut self, offers: Vec<Offer>, at_ms: u64) -> Vec<Offer> {
-        let mut new = Vec::new();
+        let mut to_announce = Vec::new();
         for offer in &offers {
             if self.seen.iter().any(|(id, _)| *id == offer.id) {
                 continue;
             }
 
-            if self
+            let offered_today = self
                 .seen
                 .iter()
                 .filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms))
-                .count()
-                < OFFER_MAILS_MAX
-            {
-                new.push(offer.clone());
+                .count();
+            if offered_today < OFFER_MAILS_MAX {
+                to_announce.push(offer.clone());
             }
             push_bounded(&mut self.seen, (offer.id.clone(), at_ms));
         }
 
         self.offers = offers;
-        new
+        to_announce
     }
 }
 
@@ -340,7 +358,7 @@ impl State {
         }
     }
 
-    /// The version that runs: for Ringfort, the oldest release of any machine.
+    /// Returns the running version. For Ringfort, that is the oldest release of any machine.
     pub fn running_version(&self, kind: OfferKind) -> Option<&str> {
         match kind {
             OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
@@ -354,25 +372,26 @@ impl State {
         }
     }
 
-    /// Whether this version would be an upgrade. Any version of an app is one for a site that has
-    /// no app.
+    /// Whether this version would be an upgrade. On a site without an app, every version of an app
+    /// is an upgrade.
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
         self.running_version(id.kind)
             .is_none_or(|running| version::is_higher(&id.version, running))
     }
 
-    /// The rolled-back versions, without one that an admin has since installed again.
+    /// Returns the rolled-back versions, except those that an admin has since installed again.
     pub fn rolled_back_versions(&self) -> Vec<VersionId> {
         // During a rollback of Ringfort, all machines may still run the bad release.
-        let leaving = self
+        let release_in_rollback = self
             .update
             .rollout
             .as_ref()
             .filter(|it| it.is_back)
             .map(|it| it.before.as_str());
         let is_back_in_use = |id: &&VersionId| {
-            let is_leaving = id.kind == OfferKind::Release && leaving == Some(&id.version);
-            self.running_version(id.kind) == Some(&id.version) && !is_leaving
+            let is_being_rolled_back =
+                id.kind == OfferKind::Release && release_in_rollback == Some(&id.version);
+            self.running_version(id.kind) == Some(&id.version) && !is_being_rolled_back
         };
         self.sections
             .hub
@@ -383,8 +402,8 @@ impl State {
             .collect()
     }
 
-    /// What in the control state keeps the update window from installing anything, as a phrase
-    /// after "waits for".
+    /// Returns what in the control state keeps the update window from installing anything. The text
+    /// completes the phrase "waits for".
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self
             .update
@@ -408,11 +427,12 @@ impl State {
         ];
         obstacles
             .into_iter()
-            .find_map(|(applies, what)| applies.then_some(what))
+            .find_map(|(applies, obstacle)| applies.then_some(obstacle))
     }
 }
 
-/// An entry from a clock that was far ahead must not count for as long as it lies in the future.
+/// Whether two times are less than a day apart, in either direction. An entry from a clock that was
+/// far ahead would otherwise count for as long as it lies in the future.
 fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
     at_ms.abs_diff(now_ms) < DAY_MS
 }

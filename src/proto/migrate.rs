@@ -1,5 +1,5 @@
-//! All that is left of releases 0.1.0 to 0.4.0 and their format levels 0 to 2. A node serves only
-//! at [`Level::OLDEST`] or above, so no other module has a second path for them.
+//! The compatibility code for releases 0.1.0 to 0.4.0 and their format levels 0 to 2. A node serves
+//! only at [`Level::OLDEST`] or above, so no other module has a second code path for them.
 //!
 //! - [`raise`] decides how a cluster that was stopped on such a release reaches that level.
 //! - [`Rule`] lets an old control log replay as its release has applied it.
@@ -23,9 +23,10 @@ use crate::tasks::TaskError;
 use ringfort_base::id::BucketId;
 use ringfort_base::release;
 
-/// Release 0.3.0 has added it. Before that a cluster had none, which counts as level 0.
+/// The format level that release 0.3.0 introduced. Before that a cluster had none, which counts as
+/// level 0.
 pub(crate) const LEVEL_ONE: Level = Level(1);
-/// Release 0.4.0 has added it.
+/// The format level that release 0.4.0 introduced.
 const LEVEL_TWO: Level = Level(2);
 /// The first release with updates and tasks.
 const SECOND_RELEASE: &str = "0.2.0";
@@ -50,7 +51,7 @@ pub(crate) enum Rule {
 
 impl State {
     pub(crate) fn has_rule(&self, rule: Rule) -> bool {
-        let first = match rule {
+        let first_level = match rule {
             Rule::RemembersRemovedTokens => LEVEL_ONE,
             Rule::LimitsFleetVolumes
             | Rule::SkipsDocumentVersions
@@ -60,7 +61,7 @@ impl State {
                 Level::OLDEST
             }
         };
-        self.level() >= first
+        self.level() >= first_level
     }
 }
 
@@ -71,7 +72,8 @@ pub(crate) fn after_raise(state: &mut State, old: Level) {
     }
     state.sections.first_bucket_scoped_by_name = Some(BucketId(state.next_bucket));
 
-    // A register's internal bucket of refused states did not follow a change of `n`.
+    // A register's internal bucket of refused states did not follow a change of `n` below level 2.
+    // Applying the register's definition again updates it.
     let registers = state
         .user_buckets()
         .filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
@@ -79,18 +81,19 @@ pub(crate) fn after_raise(state: &mut State, old: Level) {
         .map(|(name, bucket)| (name.clone(), bucket.definition.clone()))
         .collect();
     for (name, definition) in registers {
-        // Refused while partitions move. The register's next `bucket set` does it then.
-        let _busy = state.apply(Command::PutBucket { name, definition });
+        // The command is refused while partitions move. The register's next `bucket set` then
+        // updates the internal bucket.
+        let _best_effort = state.apply(Command::PutBucket { name, definition });
     }
 
-    // Fleets had no limit, and keep none until an admin sets one.
+    // Fleets had no volume limit below level 2, and keep none until an admin sets one.
     state
         .sections
         .fleet_volumes
         .extend(state.sections.fleets.keys().map(|name| (name.clone(), 0)));
 }
 
-/// [`Command::with_audit`] for a stopped node, whose directory may be of any release.
+/// Like [`Command::with_audit`], but for a stopped node, whose directory may be of any release.
 pub fn with_audit(
     state: &State,
     command: Command,
@@ -108,7 +111,8 @@ pub fn with_audit(
     command.with_audit(by, what, record)
 }
 
-// A log also has the commands that its release has refused. The following checks refuse them again.
+// An old control log also holds the commands that its release refused. The following checks refuse
+// them again during a replay.
 
 pub(crate) fn check_offer(state: &State, release: &str) -> Result<(), Refused> {
     if let Some(Member { name, release, .. }) =

@@ -55,27 +55,24 @@ fn algorithms(hash: &Text) -> Option<(hmac::Algorithm, pbkdf2::Algorithm)> {
 }
 
 fn digest(hash: Text, data: Bytes) -> Option<Bytes> {
-    Some(Bytes(
-        digest::digest(algorithms(&hash)?.0.digest_algorithm(), &data.0)
-            .as_ref()
-            .to_vec(),
-    ))
+    let algorithm = algorithms(&hash)?.0.digest_algorithm();
+    Some(Bytes(digest::digest(algorithm, &data.0).as_ref().to_vec()))
 }
 
+/// Signs `data`. `scheme` is either `Ed25519` or the name of the hash function of an HMAC.
 fn sign(scheme: Text, secret: Bytes, data: Bytes) -> Option<Bytes> {
-    Some(Bytes(if scheme.0 == "Ed25519" {
-        Ed25519KeyPair::from_seed_unchecked(&secret.0)
-            .ok()?
-            .sign(&data.0)
-            .as_ref()
-            .to_vec()
+    let signature = if scheme.0 == "Ed25519" {
+        let key_pair = Ed25519KeyPair::from_seed_unchecked(&secret.0).ok()?;
+        key_pair.sign(&data.0).as_ref().to_vec()
     } else {
-        hmac::sign(&hmac::Key::new(algorithms(&scheme)?.0, &secret.0), &data.0)
-            .as_ref()
-            .to_vec()
-    }))
+        let key = hmac::Key::new(algorithms(&scheme)?.0, &secret.0);
+        hmac::sign(&key, &data.0).as_ref().to_vec()
+    };
+    Some(Bytes(signature))
 }
 
+/// Verifies the signature `tag`. Returns `None` if the scheme or its hash function is not
+/// supported. For RSA, `key` is the modulus; other schemes ignore `exponent`.
 fn verify(
     scheme: Text,
     hash: Text,
@@ -83,14 +80,14 @@ fn verify(
     data: Bytes,
     tag: Bytes,
 ) -> Option<bool> {
-    let rsa = |padding| {
+    let verify_rsa = |padding| {
         RsaPublicKeyComponents {
             n: &key.0,
             e: &exponent.0,
         }
         .verify(padding, &data.0, &tag.0)
     };
-    let curve = |curve: &'static dyn VerificationAlgorithm| {
+    let verify_curve = |curve: &'static dyn VerificationAlgorithm| {
         UnparsedPublicKey::new(curve, &key.0).verify(&data.0, &tag.0)
     };
 
@@ -100,15 +97,15 @@ fn verify(
             &data.0,
             &tag.0,
         ),
-        ("RSASSA-PKCS1-v1_5", "SHA-256") => rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
-        ("RSASSA-PKCS1-v1_5", "SHA-384") => rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
-        ("RSASSA-PKCS1-v1_5", "SHA-512") => rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
-        ("RSA-PSS", "SHA-256") => rsa(&signature::RSA_PSS_2048_8192_SHA256),
-        ("RSA-PSS", "SHA-384") => rsa(&signature::RSA_PSS_2048_8192_SHA384),
-        ("RSA-PSS", "SHA-512") => rsa(&signature::RSA_PSS_2048_8192_SHA512),
-        ("P-256", "SHA-256") => curve(&signature::ECDSA_P256_SHA256_FIXED),
-        ("P-384", "SHA-384") => curve(&signature::ECDSA_P384_SHA384_FIXED),
-        ("Ed25519", _) => curve(&signature::ED25519),
+        ("RSASSA-PKCS1-v1_5", "SHA-256") => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA256),
+        ("RSASSA-PKCS1-v1_5", "SHA-384") => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA384),
+        ("RSASSA-PKCS1-v1_5", "SHA-512") => verify_rsa(&signature::RSA_PKCS1_2048_8192_SHA512),
+        ("RSA-PSS", "SHA-256") => verify_rsa(&signature::RSA_PSS_2048_8192_SHA256),
+        ("RSA-PSS", "SHA-384") => verify_rsa(&signature::RSA_PSS_2048_8192_SHA384),
+        ("RSA-PSS", "SHA-512") => verify_rsa(&signature::RSA_PSS_2048_8192_SHA512),
+        ("P-256", "SHA-256") => verify_curve(&signature::ECDSA_P256_SHA256_FIXED),
+        ("P-384", "SHA-384") => verify_curve(&signature::ECDSA_P384_SHA384_FIXED),
+        ("Ed25519", _) => verify_curve(&signature::ED25519),
         _ => return None,
     };
     Some(verified.is_ok())
@@ -135,17 +132,17 @@ fn aes_gcm(key: &Bytes, nonce: &Bytes) -> Option<(aead::LessSafeKey, aead::Nonce
     Some((key, aead::Nonce::try_assume_unique_for_key(&nonce.0).ok()?))
 }
 
-fn encrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Option<Bytes> {
+fn encrypt(key: Bytes, nonce: Bytes, associated_data: Bytes, mut data: Bytes) -> Option<Bytes> {
     let (key, nonce) = aes_gcm(&key, &nonce)?;
-    key.seal_in_place_append_tag(nonce, aead::Aad::from(additional.0), &mut data.0)
+    key.seal_in_place_append_tag(nonce, aead::Aad::from(associated_data.0), &mut data.0)
         .ok()?;
     Some(data)
 }
 
-fn decrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Option<Bytes> {
+fn decrypt(key: Bytes, nonce: Bytes, associated_data: Bytes, mut data: Bytes) -> Option<Bytes> {
     let (key, nonce) = aes_gcm(&key, &nonce)?;
     Some(Bytes(
-        key.open_in_place(nonce, aead::Aad::from(additional.0), &mut data.0)
+        key.open_in_place(nonce, aead::Aad::from(associated_data.0), &mut data.0)
             .ok()?
             .to_vec(),
     ))

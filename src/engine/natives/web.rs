@@ -35,12 +35,11 @@ fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
 
 fn parse_url(input: Text, base: Option<Text>) -> Option<String> {
     let base = base.map(|base| Url::parse(&base.0)).transpose().ok()?;
-    Some(join_components(
-        Url::options()
-            .base_url(base.as_ref())
-            .parse(&input.0)
-            .ok()?,
-    ))
+    let url = Url::options()
+        .base_url(base.as_ref())
+        .parse(&input.0)
+        .ok()?;
+    Some(join_components(url))
 }
 
 fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {

@@ -6,9 +6,9 @@
 //! 2. After its response, it writes the archive with the row's calls, under the ETag of step 1.
 //! 3. It writes the row without these calls, and with the archive's new ETag.
 //!
-//! An archive thus holds only committed calls, and all that the row has dropped. So any version
-//! from the one that the row names onwards serves a lookup, and a turn may stop between any two
-//! steps.
+//! An archive thus holds only committed calls, including every call that the row has dropped. So
+//! the version that the row refers to, or any later one, can serve a lookup, and a turn may stop
+//! between any two steps.
 //!
 //! ```text
 //! key   = [the object's id][the row's partition: u8]
@@ -18,31 +18,32 @@
 use serde::{Deserialize, Serialize};
 
 use super::once::{Fingerprint, OnceKey, Repeat};
-use super::row::{Json, Retention, Row};
+use super::row::{DedupRetention, Json, Row};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
 
-/// The calls that a row collects before they move. With fewer the archive is rewritten too often,
-/// and with more the row grows too large. It exceeds the sixteen calls that every object keeps, so
-/// an idle object has no archive.
+/// The number of calls that a row collects before they move to the archive. With fewer the archive
+/// is rewritten too often, and with more the row grows too large. It exceeds the sixteen calls that
+/// every object keeps, so an idle object has no archive.
 pub const ROW_CALLS_MAX: usize = 20;
 const VERSION: u8 = 1;
 const CONTENT_TYPE: &str = "application/octet-stream";
 
-/// The internal bucket with the archives of a bucket's objects.
+/// Returns the name of the internal bucket with the archives of a bucket's objects.
 pub fn archives_bucket(objects: BucketId) -> String {
     format!("~once.{}", objects.0)
 }
 
-/// The key of a row's archive. `None` for an id of the greatest length, whose row keeps all its
-/// calls.
+/// Returns the key of a row's archive, or `None` for an id of the maximum length, whose row keeps
+/// all its calls.
 pub fn archive_key(row: &IndexKey) -> Option<Key> {
     Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
 }
 
-/// The key of a saved archive, once its row has been restored into the bucket `objects`.
+/// Returns the new key of a saved archive, once its row has been restored into the bucket
+/// `objects`.
 pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
     let (_partition, id) = saved.as_bytes().split_last()?;
     archive_key(&IndexKey::new(objects, &Key::new(id.to_vec()).ok()?))
@@ -53,7 +54,7 @@ pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
 #[serde(deny_unknown_fields)]
 pub struct ArchiveRef {
     pub etag: String,
-    /// The time of its newest call.
+    /// The time of the archive's newest call.
     pub at: u64,
 }
 
@@ -70,7 +71,8 @@ pub enum Maintenance {
     None,
     /// The row refers to an archive that no longer exists.
     DropReference,
-    /// `newest_ms` is `None` for a deletion.
+    /// The archive must be rewritten or deleted. `newest_ms` is the time of its newest call, or
+    /// `None` for a deletion.
     Write {
         action: Action,
         condition: Condition,
@@ -79,15 +81,16 @@ pub enum Maintenance {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Entry<'a> {
+struct ArchiveEntry<'a> {
     fingerprint: Fingerprint,
-    /// Its time minus that of the previous entry, which takes fewer bytes than the time.
+    /// The call's time minus that of the previous entry. The difference takes fewer bytes than the
+    /// time itself.
     offset_ms: i64,
     result: &'a str,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Call<'a> {
+struct RememberedCall<'a> {
     fingerprint: Fingerprint,
     at: u64,
     result: &'a str,
@@ -98,7 +101,7 @@ impl Archive {
         Self { stored }
     }
 
-    /// Looks for a key that is not in the row, and returns the result of its call.
+    /// Searches for a key that is not in the row, and returns the result of its call.
     pub fn find(
         &self,
         row: &Row,
@@ -107,10 +110,10 @@ impl Archive {
     ) -> Result<Option<(Repeat, Json)>, DecodeError> {
         let archived = self.calls(row)?;
         let fingerprints = key.fingerprints();
-        let compare = |call: &Call<'_>| {
+        let compare = |call: &RememberedCall<'_>| {
             fingerprints
                 .iter()
-                .find_map(|own| own.compare(call.fingerprint))
+                .find_map(|fingerprint| fingerprint.compare(call.fingerprint))
         };
 
         // Most calls are new, and need not compute which keys have expired.
@@ -118,7 +121,7 @@ impl Archive {
             return Ok(None);
         }
 
-        let remembered = remembered(row, archived, now_ms);
+        let remembered = unexpired_calls(row, archived, now_ms);
         let Some((repeat, call)) = remembered
             .iter()
             .find_map(|call| Some((compare(call)?, call)))
@@ -129,7 +132,8 @@ impl Archive {
         Ok(Some((repeat, result)))
     }
 
-    /// `row` must have been written after this archive was read.
+    /// Decides what to do with the archive after a commit. `row` must have been written after this
+    /// archive was read.
     pub fn maintenance(&self, row: &Row, now_ms: u64) -> Result<Maintenance, DecodeError> {
         let condition = || match &self.stored {
             Some((_, etag)) => Condition::Matches(vec![etag.clone()]),
@@ -138,7 +142,7 @@ impl Archive {
         let archived = self.calls(row)?;
 
         if row.done.len() >= ROW_CALLS_MAX {
-            let calls = remembered(row, archived, now_ms);
+            let calls = unexpired_calls(row, archived, now_ms);
             let action = Action::Put {
                 content_type: CONTENT_TYPE.to_owned(),
                 body: encode(&calls),
@@ -152,7 +156,7 @@ impl Archive {
             });
         }
 
-        let mut retention = Retention::new(row, now_ms);
+        let mut retention = DedupRetention::new(row, now_ms);
         let is_needed = row
             .done
             .iter()
@@ -172,43 +176,42 @@ impl Archive {
         })
     }
 
-    /// The archived calls, the newest first. An archive that the row does not refer to may be that
-    /// of a deleted row.
-    fn calls(&self, row: &Row) -> Result<Vec<Call<'_>>, DecodeError> {
+    /// Decodes the archived calls, the newest first. An archive that the row does not refer to
+    /// counts as empty, because it may belong to a deleted row.
+    fn calls(&self, row: &Row) -> Result<Vec<RememberedCall<'_>>, DecodeError> {
         let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
             return Ok(Vec::new());
         };
         codec::verify(&[], &body.0)?;
-        let entries: Vec<Entry<'_>> = codec::parse_verified(VERSION, &body.0)?;
+        let entries: Vec<ArchiveEntry<'_>> = codec::parse_verified(VERSION, &body.0)?;
 
         let mut at = 0_u64;
-        let calls = entries.into_iter().map(
-            |Entry {
-                 fingerprint,
-                 offset_ms,
-                 result,
-             }| {
-                at = at.wrapping_add_signed(offset_ms);
-                Call {
-                    fingerprint,
-                    at,
-                    result,
-                }
-            },
-        );
-        Ok(calls.collect())
+        let mut calls = Vec::with_capacity(entries.len());
+        for entry in entries {
+            at = at.wrapping_add_signed(entry.offset_ms);
+            calls.push(RememberedCall {
+                fingerprint: entry.fingerprint,
+                at,
+                result: entry.result,
+            });
+        }
+        Ok(calls)
     }
 }
 
-impl Call<'_> {
+impl RememberedCall<'_> {
     fn bytes(&self) -> usize {
-        Retention::bytes_of(OnceKey::SCOPED_BYTES, self.result)
+        DedupRetention::bytes_of(OnceKey::SCOPED_BYTES, self.result)
     }
 }
 
-/// The calls of the row and of its archive that have not expired, the newest first.
-fn remembered<'a>(row: &'a Row, mut archived: Vec<Call<'a>>, now_ms: u64) -> Vec<Call<'a>> {
-    let in_row = row.done.iter().rev().map(|call| Call {
+/// Returns the calls of the row and of its archive that have not expired, the newest first.
+fn unexpired_calls<'a>(
+    row: &'a Row,
+    mut archived: Vec<RememberedCall<'a>>,
+    now_ms: u64,
+) -> Vec<RememberedCall<'a>> {
+    let in_row = row.done.iter().rev().map(|call| RememberedCall {
         fingerprint: Fingerprint::of(&call.once),
         at: call.at,
         result: call.result.get(),
@@ -223,30 +226,23 @@ fn remembered<'a>(row: &'a Row, mut archived: Vec<Call<'a>>, now_ms: u64) -> Vec
     });
     calls.append(&mut archived);
 
-    let mut retention = Retention::new(row, now_ms);
+    let mut retention = DedupRetention::new(row, now_ms);
     calls.retain(|call| retention.keeps(call.at, call.bytes()));
     calls
 }
 
-fn encode(calls: &[Call<'_>]) -> Blob {
+fn encode(calls: &[RememberedCall<'_>]) -> Blob {
     let mut previous_ms = 0;
-    let entries = calls.iter().map(
-        |&Call {
-             fingerprint,
-             at,
-             result,
-         }| {
-            let offset_ms = at
-                .wrapping_sub(std::mem::replace(&mut previous_ms, at))
-                .cast_signed();
-            Entry {
-                fingerprint,
-                offset_ms,
-                result,
-            }
-        },
-    );
-    Blob(codec::seal(VERSION, &[], &entries.collect::<Vec<_>>()).into())
+    let mut entries = Vec::with_capacity(calls.len());
+    for call in calls {
+        entries.push(ArchiveEntry {
+            fingerprint: call.fingerprint,
+            offset_ms: call.at.wrapping_sub(previous_ms).cast_signed(),
+            result: call.result,
+        });
+        previous_ms = call.at;
+    }
+    Blob(codec::seal(VERSION, &[], &entries).into())
 }
 
 #[cfg(test)]

@@ -13,7 +13,8 @@ pub struct ObjectCall {
     pub trigger: Trigger,
     /// A number that identifies the calling device or, for a timer, the object.
     pub sender: Option<u64>,
-    /// It travels beside the call, in [`crate::message::Request::ScopedCall`].
+    /// The scope of the call's `once` key. It is not serialized with the call, but sent beside it
+    /// in [`crate::message::Request::ScopedCall`].
     #[serde(skip)]
     pub once_scope: Option<OnceScope>,
 }

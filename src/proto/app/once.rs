@@ -14,7 +14,7 @@ use ringfort_base::{checksum, codec};
 /// The length of `#KEY`.
 const SCOPED_KEY_BYTES: usize = 17;
 
-/// Whose a `once` key is, and for which argument. Sent between nodes.
+/// The caller and the argument that a `once` key belongs to, as hashes. It is sent between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceScope {
     caller: [u8; 16],
@@ -22,7 +22,8 @@ pub struct OnceScope {
 }
 
 impl OnceScope {
-    /// `argument` is JSON. Its spaces and the order of its fields do not count.
+    /// Hashes a caller and its argument. `argument` is JSON, whose whitespace and field order do
+    /// not affect the hash.
     pub fn new(caller: &[u8], argument: Option<&str>) -> Self {
         let text = argument.unwrap_or_default();
         let canonical = serde_json::from_str(text).map(|mut value: serde_json::Value| {
@@ -41,9 +42,9 @@ impl OnceScope {
 /// The `once` key of one call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OnceKey {
-    /// What the row stores.
+    /// The key in the form that the row stores.
     pub stored: String,
-    /// The length of its part that does not depend on the argument.
+    /// The length of the prefix of `stored` that does not depend on the argument.
     key_bytes: usize,
     /// The key without a scope, as a row from before format level 4 may have it.
     unscoped: Option<String>,
@@ -79,7 +80,7 @@ impl Fingerprint {
         }
     }
 
-    /// `None` if `remembered` is another key.
+    /// Compares the arguments of two calls. Returns `None` if `remembered` is another key.
     pub(super) fn compare(self, remembered: Self) -> Option<Repeat> {
         let repeat = if self.argument == remembered.argument {
             Repeat::SameArgument
@@ -115,7 +116,7 @@ impl OnceKey {
         }
     }
 
-    /// Each form in which an archive may hold this key.
+    /// Returns each form in which an archive may hold this key.
     pub(super) fn fingerprints(&self) -> Vec<Fingerprint> {
         self.unscoped
             .iter()
@@ -124,7 +125,7 @@ impl OnceKey {
             .collect()
     }
 
-    /// `None` if `remembered` is another key.
+    /// Compares the arguments of two calls. Returns `None` if `remembered` is another key.
     pub fn compare(&self, remembered: &str) -> Option<Repeat> {
         if remembered == self.stored || self.unscoped.as_deref() == Some(remembered) {
             return Some(Repeat::SameArgument);

@@ -6,9 +6,9 @@
 //! - If the put comes from an earlier turn and the key has changed since the commit, the put has
 //!   been superseded. The value of an earlier put in the same row is no such change, because its
 //!   stamp may be that of its late delivery.
-//! - Else the key's stamp says nothing: it may be from the same millisecond, or from a wrong clock.
-//!   The driver reads the key, then checks that the object's row is unchanged, and replaces what it
-//!   has read. No later put of the object can have been among that.
+//! - In any other case the key's stamp proves nothing: it may be from the same millisecond, or from
+//!   a wrong clock. The driver reads the key, then checks that the object's row is unchanged, and
+//!   replaces the value that it has read. That value cannot come from a later put of the object.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,21 +19,21 @@ use ringfort_base::id::BucketId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Commit {
-    /// The id that the put's bucket had. A restore gives it another, and new stamps to its old
-    /// values.
+    /// The id that the put's bucket had. A restore gives the bucket a new id, and its values new
+    /// stamps.
     pub bucket: BucketId,
     pub stamp: Stamp,
 }
 
 impl Commit {
-    /// Whether its stamp can be compared with those in this bucket. `restored_ms` is the last
-    /// restore of the whole site.
+    /// Whether the commit's stamp can be compared with those in this bucket. `restored_ms` is the
+    /// time of the last restore of the whole site.
     pub fn is_comparable(self, bucket: BucketId, restored_ms: u64) -> bool {
         self.bucket == bucket && self.stamp >= Stamp::after(restored_ms, None)
     }
 
-    /// Whether a version was written after the commit, or is the put itself. One from the future is
-    /// neither.
+    /// Whether a version was written after the commit, or is the put itself. A version with a stamp
+    /// in the future counts as neither.
     pub fn is_superseded_by(self, version: Stamp, now_ms: u64) -> bool {
         (self.stamp..Stamp::after(now_ms.saturating_add(1), None)).contains(&version)
     }

@@ -53,7 +53,7 @@ pub struct Row {
     pub alarms: BTreeSet<String>,
     /// The vendor's version number for the schema of the state.
     pub format: u32,
-    /// `None` if the object does not exist.
+    /// The object's state, or `None` if the object does not exist.
     pub state: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
@@ -67,7 +67,7 @@ pub struct Row {
     /// The last calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub done: Vec<CompletedCall>,
-    /// Where the calls before those are. Needs format level 4.
+    /// The archive that holds the calls before those in `done`. It needs format level 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archive: Option<ArchiveRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,7 +86,7 @@ pub struct Put {
     /// Set if the put enqueues a job, in which case `bucket` is a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobOptions>,
-    /// Needs format level 4.
+    /// When the put was committed; see [`super::put_order`]. It needs format level 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub committed: Option<Commit>,
 }
@@ -110,36 +110,38 @@ pub struct CompletedCall {
 
 impl CompletedCall {
     pub(super) fn bytes(&self) -> usize {
-        Retention::bytes_of(self.once.len(), self.result.get())
+        DedupRetention::bytes_of(self.once.len(), self.result.get())
     }
 }
 
 /// Decides which calls an object still remembers. It must be given them in order, the newest first.
-pub(super) struct Retention {
+pub(super) struct DedupRetention {
     /// The present time, if the object is removed.
     removed_ms: Option<u64>,
-    later_ms: u64,
+    /// The time of the call that was checked last, or the present time before the first check.
+    previous_call_ms: u64,
     age_ms: u64,
     bytes: usize,
     count: usize,
 }
 
-impl Retention {
+impl DedupRetention {
     pub(super) fn new(row: &Row, now_ms: u64) -> Self {
         Self {
             removed_ms: row.state.is_none().then_some(now_ms),
-            later_ms: now_ms,
+            previous_call_ms: now_ms,
             age_ms: 0,
             bytes: 0,
             count: 0,
         }
     }
 
-    /// What a call counts towards [`DEDUP_BYTES_MAX`].
+    /// Returns the size that a call counts towards [`DEDUP_BYTES_MAX`].
     pub(super) fn bytes_of(key_bytes: usize, result: &str) -> usize {
         DEDUP_OVERHEAD_BYTES + key_bytes + result.len()
     }
 
+    /// Accounts for the next older call, and returns whether the object still remembers it.
     pub(super) fn keeps(&mut self, at_ms: u64, bytes: usize) -> bool {
         if self
             .removed_ms
@@ -148,7 +150,7 @@ impl Retention {
             return false;
         }
 
-        let gap_ms = std::mem::replace(&mut self.later_ms, at_ms).saturating_sub(at_ms);
+        let gap_ms = std::mem::replace(&mut self.previous_call_ms, at_ms).saturating_sub(at_ms);
         self.age_ms += gap_ms.min(DEDUP_GAP_MS_MAX);
         self.bytes += bytes;
         self.count += 1;
@@ -171,7 +173,7 @@ impl Put {
         self.bucket == other.bucket && self.key == other.key
     }
 
-    /// The value as it is stored.
+    /// Returns the value as it is stored.
     pub fn text(&self) -> &str {
         match &self.value {
             Value::Json(json) => json.get(),
@@ -214,14 +216,14 @@ impl Row {
 
     /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
     pub(super) fn is_due_too_late(&self, now_ms: u64) -> bool {
-        let waits = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
-        waits
+        let has_pending_work = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
+        has_pending_work
             && self
                 .due
                 .is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
-    /// When a removed object must forget its calls.
+    /// Returns when a removed object must forget its calls.
     fn forget_at(&self, now_ms: u64) -> Option<u64> {
         if self.state.is_some() {
             return None;
@@ -242,43 +244,46 @@ impl Row {
 
     /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
     pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
-        let mut retention = Retention::new(self, now_ms);
+        let mut retention = DedupRetention::new(self, now_ms);
         self.done.reverse();
         self.done
             .retain(|done| retention.keeps(done.at, done.bytes()));
         self.done.reverse();
 
-        let forget = self.forget_at(now_ms);
+        let forget_at = self.forget_at(now_ms);
         let delivery_ms = delivery_pause_ms
             .unwrap_or(0)
             .clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
-        let deliver = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
+        let deliver_at = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
+
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
         let pause_ms_max = if has_due_timer {
             BACKOFF_MS_MAX
         } else {
             DELIVERY_BACKOFF_MS_MAX
         };
-        let retry = self.failure.as_ref().map_or(0, |failure| {
-            failure.at.min(now_ms)
-                + (FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
+        let retry_at = self.failure.as_ref().map_or(0, |failure| {
+            let backoff_ms = FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10);
+            failure.at.min(now_ms) + backoff_ms.min(pause_ms_max)
         });
 
-        let due = [self.wake_at, deliver, forget]
+        let due = [self.wake_at, deliver_at, forget_at]
             .into_iter()
             .flatten()
             .min()
-            .map(|due| due.max(retry));
+            .map(|due| due.max(retry_at));
+
         // The back-off of a delivery does not delay a timer that has not failed itself.
-        let untried = self.wake_at.filter(|at| {
+        let untried_timer = self.wake_at.filter(|at| {
             self.failure
                 .as_ref()
                 .is_some_and(|failure| *at > failure.at)
         });
+
         // `due` is never set in the past, where only a full sweep would find the row.
         self.due = due
             .into_iter()
-            .chain(untried)
+            .chain(untried_timer)
             .min()
             .map(|due| due.max(now_ms));
 

@@ -19,17 +19,18 @@ enum Senders {
 
 impl Senders {
     fn add(&mut self, device: Option<u64>) {
-        self.join(device.map_or(Self::Others, Self::Device));
+        self.merge(device.map_or(Self::Others, Self::Device));
     }
 
-    fn join(&mut self, new: Self) {
-        if new != Self::Nobody {
-            *self = if [Self::Nobody, new].contains(self) {
-                new
-            } else {
-                Self::Others
-            };
+    fn merge(&mut self, other: Self) {
+        if other == Self::Nobody || other == *self {
+            return;
         }
+        *self = if *self == Self::Nobody {
+            other
+        } else {
+            Self::Others
+        };
     }
 }
 
@@ -70,11 +71,11 @@ impl Tally {
     /// Merges in another node's record of who sent calls and whose calls failed. The counts do not
     /// change.
     pub fn add_senders_of(&mut self, other: &Self) {
-        self.senders.join(other.senders);
-        self.blamed.join(other.blamed);
+        self.senders.merge(other.senders);
+        self.blamed.merge(other.blamed);
     }
 
-    /// The counts of two periods together.
+    /// Adds up the counts of two periods.
     #[must_use]
     pub fn plus(mut self, other: &Self) -> Self {
         self.calls += other.calls;
@@ -94,8 +95,8 @@ impl Tally {
     }
 
     /// Returns the reason if this version fails and is worse than the previous one, whose counts
-    /// are `before`.
-    pub fn failure_reason(&self, before: &Self) -> Option<String> {
+    /// are `previous`.
+    pub fn failure_reason(&self, previous: &Self) -> Option<String> {
         let Self {
             calls,
             failures,
@@ -109,20 +110,20 @@ impl Tally {
         }
 
         // If the previous version broke a limit too, the fault may be old. Then only the rates
-        // count.
+        // count. They are compared by cross-multiplication.
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
-        let is_new_fault = before.deaths == 0 || before.works_for_all_but_one();
+        let is_new_fault = previous.deaths == 0 || previous.works_for_all_but_one();
         let mostly_dies = 2 * deaths >= calls
-            && product(deaths, before.calls) >= 2 * product(before.deaths, calls);
+            && product(deaths, previous.calls) >= 2 * product(previous.deaths, calls);
         if deaths >= DEATHS_MAX && (is_new_fault || mostly_dies) {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
 
-        let is_worse = before.failures < FAILURES_MAX
-            || before.works_for_all_but_one()
-            || product(failures, before.calls) > 2 * product(before.failures, calls)
-            || 2 * product(calls - failures, before.calls)
-                < product(before.calls - before.failures, calls);
+        let is_worse = previous.failures < FAILURES_MAX
+            || previous.works_for_all_but_one()
+            || product(failures, previous.calls) > 2 * product(previous.failures, calls)
+            || 2 * product(calls - failures, previous.calls)
+                < product(previous.calls - previous.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
         // A handler that only passes on the failure of a method or a server is not among
         // `failures`.
@@ -137,8 +138,12 @@ mod tests {
 
     fn tally(calls: u64, deaths: u64) -> Tally {
         let mut tally = Tally::default();
-        (0..calls).for_each(|call| tally.count_call(None, call < deaths));
-        (0..deaths).for_each(|_| tally.count_death(None));
+        for call in 0..calls {
+            tally.count_call(None, call < deaths);
+        }
+        for _ in 0..deaths {
+            tally.count_death(None);
+        }
         tally
     }
 

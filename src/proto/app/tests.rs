@@ -42,7 +42,7 @@ fn roll_back(revision: u64) -> AppCommand {
     }
 }
 
-fn raise(name: &str) -> AppCommand {
+fn raise_alarm(name: &str) -> AppCommand {
     AppCommand::SetAlarms(
         [(
             name.to_owned(),
@@ -55,11 +55,11 @@ fn raise(name: &str) -> AppCommand {
     )
 }
 
-fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
+fn apply(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
     state.apply(Command::App(command))
 }
 
-fn state() -> State {
+fn initial_state() -> State {
     let mut state = State::default();
     state
         .apply(Command::RaiseLevel(Level::OLDEST.format().unwrap()))
@@ -68,21 +68,25 @@ fn state() -> State {
 }
 
 #[test]
-fn rival_orders_move_the_app_by_one_version() {
-    let mut state = state();
-    order(&mut state, activate(0, 0, &[])).unwrap();
-    assert!(!state.sections.app.is_on_trial && order(&mut state, roll_back(1)).is_err());
-    (1..8).for_each(|number| _ = order(&mut state, activate(number.into(), number, &[])).unwrap());
+fn concurrent_commands_move_the_app_by_one_version() {
+    let mut state = initial_state();
+    apply(&mut state, activate(0, 0, &[])).unwrap();
+    assert!(!state.sections.app.is_on_trial && apply(&mut state, roll_back(1)).is_err());
+
+    for number in 1..8 {
+        apply(&mut state, activate(number.into(), number, &[])).unwrap();
+    }
     assert_eq!(
-        order(&mut state, activate(7, 7, &[])),
+        apply(&mut state, activate(7, 7, &[])),
         Ok(Applied::Unchanged)
     );
-    assert!(order(&mut state, activate(7, 9, &[])).is_err());
+    assert!(apply(&mut state, activate(7, 9, &[])).is_err());
     assert!(
         state.sections.app.is_on_trial_at(9) && !state.sections.app.is_on_trial_at(9 + TRIAL_MS)
     );
+
     assert_eq!(
-        [8, 8, 8].map(|seen| order(&mut state, roll_back(seen)).is_ok()),
+        [8, 8, 8].map(|revision| apply(&mut state, roll_back(revision)).is_ok()),
         [true, false, false]
     );
     let app = &state.sections.app;
@@ -98,7 +102,7 @@ fn rival_orders_move_the_app_by_one_version() {
 
 #[test]
 fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
-    let mut state = state();
+    let mut state = initial_state();
     for name in ["t", "u"] {
         let definition = Box::new(Document::always().parse().unwrap());
         state
@@ -111,28 +115,30 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
             .unwrap();
     }
     state.apply(Command::Task(Change::Pause.of("u"))).unwrap();
+
     for command in [
         activate(0, 1, &["t", "u", "gone"]),
-        raise("t"),
+        raise_alarm("t"),
         activate(1, 2, &[]),
-        raise("u"),
+        raise_alarm("u"),
     ] {
-        order(&mut state, command).unwrap();
+        apply(&mut state, command).unwrap();
     }
     assert!(state.tasks.all["t"].paused && state.sections.app.alarms.is_empty());
-    order(&mut state, roll_back(2)).unwrap();
+
+    apply(&mut state, roll_back(2)).unwrap();
     assert!(!state.tasks.all["t"].paused && state.tasks.all["u"].paused);
 }
 
 #[test]
-fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
-    let overrules = |known_ms, own_ms| {
+fn the_latest_update_of_an_alarm_wins_unless_its_clock_was_ahead() {
+    let publishes = |published_ms, local_ms| {
         let app = App {
             alarms: [(
                 "a".into(),
                 AppAlarmState {
                     is_on: true,
-                    at_ms: known_ms,
+                    at_ms: published_ms,
                 },
             )]
             .into(),
@@ -142,17 +148,17 @@ fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
             "a",
             AppAlarmState {
                 is_on: false,
-                at_ms: own_ms,
+                at_ms: local_ms,
             },
             100,
         )
     };
     assert_eq!(
         [
-            overrules(1, 2),
-            overrules(2, 1),
-            overrules(1 << 40, 1),
-            overrules(1, 1 << 40)
+            publishes(1, 2),
+            publishes(2, 1),
+            publishes(1 << 40, 1),
+            publishes(1, 1 << 40)
         ],
         [true, false, true, false]
     );
@@ -162,14 +168,17 @@ fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
 fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
     let tally = |failures, calls, device: fn(u64) -> u64| {
         let mut tally = Tally::default();
-        (0..calls).for_each(|call| tally.count_call(Some(device(call)), call < failures));
+        for call in 0..calls {
+            tally.count_call(Some(device(call)), call < failures);
+        }
         tally
     };
-    let fails = |failures, calls, before| {
+    let fails = |failures, calls, previous_failures| {
         tally(failures, calls, |call| call)
-            .failure_reason(&tally(before, 100, |call| call))
+            .failure_reason(&tally(previous_failures, 100, |call| call))
             .is_some()
     };
+
     assert!(fails(10, 499, 0) && fails(21, 100, 10));
     assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
     assert!(fails(100, 100, 60) && !fails(70, 100, 60) && !fails(100, 100, 100));
@@ -178,14 +187,15 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
             .failure_reason(&tally(1, 1, |_| 1))
             .is_some()
     );
-    for (elsewhere, fails) in [
+
+    for (remote, fails) in [
         (tally(0, 1, |_| 2), false),
         (tally(1, 1, |_| 2), true),
         (Tally::default(), true),
     ] {
-        let mut here = tally(10, 10, |_| 1);
-        here.add_senders_of(&elsewhere);
-        assert_eq!(here.failure_reason(&Tally::default()).is_some(), fails);
+        let mut local = tally(10, 10, |_| 1);
+        local.add_senders_of(&remote);
+        assert_eq!(local.failure_reason(&Tally::default()).is_some(), fails);
     }
     assert!(
         tally(10, 10, |_| 1)
@@ -201,13 +211,13 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
 
 #[test]
 fn the_stored_bytes_stay_as_they_are() {
-    let mut state = state();
+    let mut state = initial_state();
     let commands = [
         AppCommand::Prepare,
         activate(0, 1, &["t"]),
         activate(1, 2, &[]),
         roll_back(2),
-        raise("t"),
+        raise_alarm("t"),
         AppCommand::SetServer {
             name: "s".into(),
             server: Some(Server {
@@ -218,12 +228,15 @@ fn the_stored_bytes_stay_as_they_are() {
         },
         AppCommand::Remove { revision: 0 },
     ];
+
     let mut lines = Vec::new();
     for command in commands {
         lines.push(codec::hex(&postcard::to_vec(&command).unwrap()));
-        let _the_last_is_stale = order(&mut state, command);
+        // The last command has a stale revision and is refused.
+        let _result = apply(&mut state, command);
     }
     lines.push(codec::hex(&postcard::to_vec(&state.sections.app).unwrap()));
+
     assert_eq!(
         lines,
         include_str!("golden_v1.hex").lines().collect::<Vec<_>>()

@@ -40,7 +40,7 @@ mod tests;
 /// remembered results, they fit into one value.
 const BACKLOG_BYTES_MAX: usize = 576 << 10;
 
-/// Sent between nodes: variants are appended, never reordered.
+/// What starts a turn. It is sent between nodes, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trigger {
     /// A method call. `argument` is JSON, and `once` is an idempotency key.
@@ -49,7 +49,7 @@ pub enum Trigger {
         argument: Option<String>,
         once: Option<String>,
     },
-    /// A node thinks that the row is due.
+    /// A node has found the row due. The turn checks that again.
     Timer,
     /// An operator runs `wake` now.
     Wake,
@@ -87,12 +87,14 @@ pub enum Step {
         wake_at: Option<u64>,
     },
     Write(Action, Condition),
-    /// The turn may end instead, as it must below format level 4. The row then keeps all its keys.
+    /// Write the object's archive. The driver may end the turn instead, as it must below format
+    /// level 4. The row then keeps all its keys.
     WriteArchive(Action, Condition),
     End,
 }
 
-/// Why a call has had no effect. Sent between nodes: variants are appended, never reordered.
+/// Why a call has had no effect. It is sent between nodes, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("{0}")]
@@ -110,14 +112,14 @@ pub enum Refusal {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum TurnPhase {
     /// This turn has not written anything yet.
     Preparing,
     /// The response is valid if the local row turns out to be current.
     Confirming(Result<Json, Refusal>),
     /// The change is being written and its puts delivered. Holds the method's result until then.
     Committing(Json),
-    Answered,
+    Responded,
     /// The archive is being written. Holds the time of its newest call, or `None` for its deletion.
     Archiving(Option<u64>),
 }
@@ -135,16 +137,16 @@ pub struct Turn {
     is_unconfirmed: bool,
     job: Option<RunningJob>,
     once_scope: Option<OnceScope>,
-    /// `None` until it is read.
+    /// The object's archive, or `None` until it is read.
     archive: Option<Archive>,
     /// Why the puts of earlier turns are still in the row.
-    blocked: Option<String>,
+    delivery_error: Option<String>,
     /// See [`Turn::set_restore_delay`].
     restore_pause_ms: Option<u64>,
     /// How many of the row's last puts this turn has added.
     new_puts: usize,
-    phase: Phase,
-    answer: Option<Result<Json, Refusal>>,
+    phase: TurnPhase,
+    response: Option<Result<Json, Refusal>>,
 }
 
 impl Trigger {
@@ -170,11 +172,11 @@ impl Turn {
             job: None,
             once_scope: None,
             archive: None,
-            blocked: None,
+            delivery_error: None,
             restore_pause_ms: None,
             new_puts: 0,
-            phase: Phase::Preparing,
-            answer: None,
+            phase: TurnPhase::Preparing,
+            response: None,
         }
     }
 
@@ -209,7 +211,7 @@ impl Turn {
 
     /// Takes the response for the caller, once it is ready. The driver calls this before each step.
     pub fn take_response(&mut self) -> Option<Result<Json, Refusal>> {
-        self.answer.take()
+        self.response.take()
     }
 
     /// Replaces the first [`Step::Read`] by the value in the local replica, if that is safe.
@@ -235,15 +237,16 @@ impl Turn {
     pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
         self.is_unconfirmed = false;
-        if let Phase::Confirming(answer) = std::mem::replace(&mut self.phase, Phase::Preparing)
+        if let TurnPhase::Confirming(response) =
+            std::mem::replace(&mut self.phase, TurnPhase::Preparing)
             && etag == self.etag
         {
-            return self.finish(answer, now_ms);
+            return self.finish(response, now_ms);
         }
 
         self.is_dirty = false;
         self.archive = None;
-        self.blocked = None;
+        self.delivery_error = None;
         self.restore_pause_ms = None;
 
         let Some(row) = bytes.map_or(Some(Row::default()), Row::decode) else {
@@ -259,6 +262,7 @@ impl Turn {
             }
             self.is_dirty = true;
         }
+
         if self.row.out.is_empty() {
             self.run_or_finish(now_ms)
         } else {
@@ -272,18 +276,19 @@ impl Turn {
         self.is_unconfirmed
     }
 
-    /// The ETag of [`Self::row`], if the object exists.
+    /// Returns the ETag of [`Self::row`], if the object exists.
     pub fn etag(&self) -> Option<&String> {
         self.etag.as_ref()
     }
 
-    /// Whether an earlier turn has committed the put at this index. This turn's own puts follow all
-    /// else, because it has not responded yet.
+    /// Whether an earlier turn has committed the put at this index. This turn's own puts are never
+    /// late: it has not responded yet, so they count as newer than any other write.
     pub fn is_late(&self, index: usize) -> bool {
-        !matches!(self.phase, Phase::Committing(_)) || index + self.new_puts < self.row.out.len()
+        !matches!(self.phase, TurnPhase::Committing(_))
+            || index + self.new_puts < self.row.out.len()
     }
 
-    /// The puts before the one at this index that write the same key.
+    /// Returns the puts before the one at this index that write the same key.
     pub fn earlier_puts(&self, index: usize) -> impl Iterator<Item = &Put> {
         let put = self.row.out.get(index);
         self.row
@@ -295,14 +300,14 @@ impl Turn {
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     pub fn is_answered(&self) -> bool {
-        matches!(self.phase, Phase::Answered | Phase::Archiving(_))
+        matches!(self.phase, TurnPhase::Responded | TurnPhase::Archiving(_))
     }
 
     /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so
     /// that a partial failure does not deliver them again, which could run a job twice.
     ///
-    /// A put stays while a later one for its key waits, which must recognise its value: see
-    /// [`super::put_order`].
+    /// A delivered put stays while a later put for the same key is waiting, because the later put
+    /// must recognise its value; see [`super::put_order`].
     pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = self.row.out.iter().enumerate();
         let waiting: Vec<_> = puts
@@ -331,10 +336,14 @@ impl Turn {
     pub fn on_delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
-            self.row.failure.take_if(|_| self.blocked.take().is_some());
+            if self.row.failure.is_some() && self.delivery_error.is_some() {
+                self.row.failure = None;
+                self.delivery_error = None;
+            }
             self.is_dirty = true;
         }
-        if let Phase::Committing(result) = &mut self.phase {
+
+        if let TurnPhase::Committing(result) = &mut self.phase {
             let result = std::mem::take(result);
             return self.finish(Ok(result), now_ms);
         }
@@ -343,11 +352,11 @@ impl Turn {
             self.trigger == Trigger::Timer && self.row.wake_at.is_none_or(|at| at > now_ms);
         match outcome {
             Ok(()) => self.row.failure = None,
-            Err(why) if self.restore_pause_ms.is_some() => self.blocked = Some(why),
+            Err(why) if self.restore_pause_ms.is_some() => self.delivery_error = Some(why),
             Err(why) if has_no_method || Mutant::BacklogRefusesEveryCall.is_on() => {
                 return self.fail(Refusal::Undelivered(why), now_ms);
             }
-            Err(why) => self.blocked = Some(why),
+            Err(why) => self.delivery_error = Some(why),
         }
         self.run_or_finish(now_ms)
     }
@@ -369,19 +378,20 @@ impl Turn {
         self.run_or_finish(now_ms)
     }
 
-    /// `None` unless the object remembers the call's `once` key.
+    /// Returns the response to a repeated call, or `None` if the object does not remember the
+    /// call's `once` key.
     fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
         let once = self.once_key()?;
         if Mutant::ForgetAOnceKey.is_on() {
             return None;
         }
 
-        let found = match self
+        let in_row = self
             .row
             .done
             .iter()
-            .find_map(|done| Some((once.compare(&done.once)?, done)))
-        {
+            .find_map(|done| Some((once.compare(&done.once)?, done)));
+        let found = match in_row {
             Some((repeat, done)) => Ok((repeat, done.result.clone())),
             None => self
                 .archive
@@ -446,7 +456,7 @@ impl Turn {
             return self.fail(refusal, now_ms);
         }
         if self.restore_pause_ms.is_none()
-            && let Some(why) = self.blocked.clone()
+            && let Some(why) = self.delivery_error.clone()
         {
             self.record_timer_failure(&Refusal::Undelivered(why), now_ms);
         }
@@ -454,10 +464,10 @@ impl Turn {
         let once = self.once_key().map(|once| once.stored);
         let old = &mut self.row;
         let is_call = matches!(self.trigger, Trigger::Call { .. });
-        let is_same = state.as_ref().map(|it| (it.get(), self.format))
+        let is_unchanged = state.as_ref().map(|it| (it.get(), self.format))
             == old.state.as_ref().map(|it| (it.get(), old.format))
             && (wake_at, &alarms) == (old.wake_at, &old.alarms);
-        if is_call && is_same && out.is_empty() && once.is_none() {
+        if is_call && is_unchanged && out.is_empty() && once.is_none() {
             return self.finish(Ok(result), now_ms);
         }
 
@@ -470,11 +480,14 @@ impl Turn {
 
         let keeps_timer = is_call && wake_at == old.wake_at;
         let old_failure = old.failure.take();
-        let failure = if keeps_timer || self.blocked.is_some() {
+        let failure = if keeps_timer || self.delivery_error.is_some() {
             old_failure
         } else {
             None
         };
+
+        // A timer derives its job keys and the next seed from the stored seed, so that a repeat
+        // after a restore gets the same ones.
         let seed = match old.seed.zip(old.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, at)) if self.trigger == Trigger::Timer => {
@@ -500,28 +513,29 @@ impl Turn {
             archive,
             failure,
         };
-        self.answer = Mutant::AnswerBeforeTheCommit
+
+        self.response = Mutant::AnswerBeforeTheCommit
             .is_on()
             .then(|| Ok(result.clone()));
-        self.phase = Phase::Committing(result);
+        self.phase = TurnPhase::Committing(result);
         self.write(now_ms)
     }
 
-    /// Checks whether the `new` puts may be added while earlier ones cannot be delivered.
-    fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
-        let Some(why) = &self.blocked else {
+    /// Checks whether `new_puts` may be added while earlier ones cannot be delivered.
+    fn check_backlog(&self, new_puts: &[Put]) -> Result<(), Refusal> {
+        let Some(why) = &self.delivery_error else {
             return Ok(());
         };
-        if new.is_empty() {
+        if new_puts.is_empty() {
             return Ok(());
         }
 
         let waiting = &self.row.out;
-        let bytes = serde_json::to_vec(&(waiting, new)).map_or(usize::MAX, |json| json.len());
+        let bytes = serde_json::to_vec(&(waiting, new_puts)).map_or(usize::MAX, |json| json.len());
         let must_wait = |put: &Put| {
             waiting
                 .iter()
-                .any(|it| it.bucket == put.bucket && it.group() == put.group())
+                .any(|earlier| earlier.bucket == put.bucket && earlier.group() == put.group())
         };
         let is_in_same_queue = |job: &RunningJob| {
             waiting.iter().any(|put| {
@@ -540,7 +554,7 @@ impl Turn {
             // Half of the limit is reserved for the jobs whose completion lets the backlog drain.
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
-            _ if bytes <= BACKLOG_BYTES_MAX && !new.iter().any(must_wait) => Ok(()),
+            _ if bytes <= BACKLOG_BYTES_MAX && !new_puts.iter().any(must_wait) => Ok(()),
             _ => Err(Refusal::Undelivered(why.clone())),
         }
     }
@@ -549,7 +563,8 @@ impl Turn {
     pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
-        let Phase::Committing(result) = &mut self.phase else {
+
+        let TurnPhase::Committing(result) = &mut self.phase else {
             return self.maintain_archive(now_ms);
         };
         if self.new_puts > 0 {
@@ -559,25 +574,25 @@ impl Turn {
         self.finish(Ok(result), now_ms)
     }
 
-    /// The last step of a turn that has written its row.
+    /// Updates the archive if needed, as the last step of a turn that has written its row.
     fn maintain_archive(&mut self, now_ms: u64) -> Step {
-        match self
-            .archive
-            .take()
-            .map(|archive| archive.maintenance(&self.row, now_ms))
-        {
+        let Some(archive) = self.archive.take() else {
+            return Step::End;
+        };
+
+        match archive.maintenance(&self.row, now_ms) {
             // An unreadable archive is never overwritten. Calls that need it are refused.
-            None | Some(Ok(Maintenance::None) | Err(_)) => Step::End,
-            Some(Ok(Maintenance::DropReference)) => {
+            Ok(Maintenance::None) | Err(_) => Step::End,
+            Ok(Maintenance::DropReference) => {
                 self.row.archive = None;
                 self.write(now_ms)
             }
-            Some(Ok(Maintenance::Write {
+            Ok(Maintenance::Write {
                 action,
                 condition,
                 newest_ms,
-            })) => {
-                self.phase = Phase::Archiving(newest_ms);
+            }) => {
+                self.phase = TurnPhase::Archiving(newest_ms);
                 Step::WriteArchive(action, condition)
             }
         }
@@ -585,7 +600,7 @@ impl Turn {
 
     /// Handles a successful [`Step::WriteArchive`].
     pub fn on_archive_written(&mut self, etag: String, now_ms: u64) -> Step {
-        let Phase::Archiving(newest_ms) = self.phase else {
+        let TurnPhase::Archiving(newest_ms) = self.phase else {
             return Step::End;
         };
         self.row.archive = newest_ms.map(|at| ArchiveRef { etag, at });
@@ -601,7 +616,7 @@ impl Turn {
         if self.is_answered() {
             return Step::End;
         }
-        self.phase = Phase::Preparing;
+        self.phase = TurnPhase::Preparing;
         Step::Read
     }
 
@@ -622,25 +637,26 @@ impl Turn {
                 tries,
                 error: refusal.to_string(),
             });
-            self.row
-                .wake_at
-                .take_if(|_| Mutant::LoseAFailedTimer.is_on());
+            if self.row.wake_at.is_some() && Mutant::LoseAFailedTimer.is_on() {
+                self.row.wake_at = None;
+            }
         }
     }
 
-    fn finish(&mut self, answer: Result<Json, Refusal>, now_ms: u64) -> Step {
+    fn finish(&mut self, response: Result<Json, Refusal>, now_ms: u64) -> Step {
         if self.is_unconfirmed {
-            self.phase = Phase::Confirming(answer);
+            self.phase = TurnPhase::Confirming(response);
             return Step::Confirm;
         }
 
-        self.answer = Some(answer);
-        match std::mem::replace(&mut self.phase, Phase::Answered) {
+        self.response = Some(response);
+        match std::mem::replace(&mut self.phase, TurnPhase::Responded) {
             _ if self.is_dirty => self.write(now_ms),
-            Phase::Committing(_) => self.maintain_archive(now_ms),
-            Phase::Preparing | Phase::Confirming(_) | Phase::Answered | Phase::Archiving(_) => {
-                Step::End
-            }
+            TurnPhase::Committing(_) => self.maintain_archive(now_ms),
+            TurnPhase::Preparing
+            | TurnPhase::Confirming(_)
+            | TurnPhase::Responded
+            | TurnPhase::Archiving(_) => Step::End,
         }
     }
 
@@ -648,16 +664,17 @@ impl Turn {
         self.is_dirty = false;
         let due_before = self.row.due;
         self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
+
         // A steady stream of calls must not postpone the timer that raises the alarm about a
         // backlog.
         if let Some(due) = due_before
-            && self.blocked.is_some()
+            && self.delivery_error.is_some()
             && self.trigger != Trigger::Timer
         {
             self.row.due = self.row.due.min(Some(due.max(now_ms)));
         }
 
-        let put = |body: Vec<u8>| Action::Put {
+        let put_action = |body: Vec<u8>| Action::Put {
             content_type: "application/json".to_owned(),
             body: Blob(body.into()),
             ttl_ms: None,
@@ -667,7 +684,10 @@ impl Turn {
             Some(etag) => Condition::Matches(vec![etag.clone()]),
             None => Condition::Absent,
         };
-        Step::Write(self.row.encode().map_or(Action::Delete, put), condition)
+        Step::Write(
+            self.row.encode().map_or(Action::Delete, put_action),
+            condition,
+        )
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses the setting `hub_url`. No error quotes it, because it holds the site's token.
 
 const SITE_BYTES_MAX: usize = 64;
-const FORM: &str = "write it as https://SITE:TOKEN@HOST, or as mailto:ADDRESS";
+const FORMAT_HINT: &str = "write it as https://SITE:TOKEN@HOST, or as mailto:ADDRESS";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HubAddress<'a> {
@@ -23,15 +23,17 @@ impl<'a> HubAddress<'a> {
         let rest = url
             .strip_prefix("https://")
             .or_else(|| url.strip_prefix("http://"))
-            .ok_or(FORM)?;
-        let (login, place) = rest.split_once('@').ok_or(FORM)?;
-        let (site, token) = login.split_once(':').ok_or(FORM)?;
-        if place.is_empty() || place.starts_with(['/', ':']) || place.contains(['@', '?', '#', ' '])
+            .ok_or(FORMAT_HINT)?;
+        let (credentials, host_and_path) = rest.split_once('@').ok_or(FORMAT_HINT)?;
+        let (site, token) = credentials.split_once(':').ok_or(FORMAT_HINT)?;
+        if host_and_path.is_empty()
+            || host_and_path.starts_with(['/', ':'])
+            || host_and_path.contains(['@', '?', '#', ' '])
         {
-            return Err(FORM.to_owned());
+            return Err(FORMAT_HINT.to_owned());
         }
 
-        let (authority, path) = place.split_once('/').unwrap_or((place, ""));
+        let (authority, path) = host_and_path.split_once('/').unwrap_or((host_and_path, ""));
         let port = authority
             .rsplit_once(':')
             .map(|(_, port)| port)
@@ -57,7 +59,7 @@ impl<'a> HubAddress<'a> {
     }
 }
 
-/// Whether a name can stand in a URL's path as it is, as a single segment.
+/// Whether a name can be used as one segment of a URL's path without escaping.
 pub fn is_plain_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name

@@ -7,7 +7,8 @@ const RETRY_MS: u64 = 60_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
     pub every_ms: u64,
-    /// The delay of the first contact, so that restarts do not multiply a rare one.
+    /// The delay of the first contact, so that restarts do not make contacts more frequent than a
+    /// long interval intends.
     pub first_ms: u64,
     /// The least time between two contacts after a change.
     pub spacing_ms: u64,
@@ -15,33 +16,27 @@ pub struct Pace {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
-    begun_ms: u64,
-    last_ms: Option<u64>,
+    started_ms: u64,
+    last_contact_ms: Option<u64>,
     failures: u32,
 }
 
 impl Schedule {
     pub fn new(now_ms: u64) -> Self {
         Self {
-            begun_ms: now_ms,
-            last_ms: None,
+            started_ms: now_ms,
+            last_contact_ms: None,
             failures: 0,
         }
     }
 
     pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
-        let (since_ms, delay_ms) = match (self.last_ms, self.failures) {
-            (None, _) => (self.begun_ms, pace.first_ms),
-            (Some(last_ms), 0) => (
-                last_ms,
-                if has_changed {
-                    pace.spacing_ms
-                } else {
-                    pace.every_ms
-                },
-            ),
-            (Some(last_ms), failures) => (
-                last_ms,
+        let (since_ms, delay_ms) = match (self.last_contact_ms, self.failures) {
+            (None, _) => (self.started_ms, pace.first_ms),
+            (Some(last_contact_ms), 0) if has_changed => (last_contact_ms, pace.spacing_ms),
+            (Some(last_contact_ms), 0) => (last_contact_ms, pace.every_ms),
+            (Some(last_contact_ms), failures) => (
+                last_contact_ms,
                 RETRY_MS.saturating_mul(2_u64.saturating_pow(failures - 1)),
             ),
         };
@@ -53,7 +48,7 @@ impl Schedule {
     }
 
     pub fn record<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
-        self.last_ms = Some(now_ms);
+        self.last_contact_ms = Some(now_ms);
         self.failures = if result.is_ok() {
             0
         } else {

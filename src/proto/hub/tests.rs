@@ -29,7 +29,7 @@ fn request(id: &str, at_ms: u64) -> HubCommand {
     }
 }
 
-fn nothing() -> HubCommand {
+fn empty_response() -> HubCommand {
     HubCommand::Receive {
         response: HubResponse {
             origin: "o".to_owned(),
@@ -103,7 +103,7 @@ fn deploy(state: &mut State, version: &str) {
 fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     let mut state = HubState::default();
     assert!(state.apply(request("a", 0)).request.is_some());
-    state.apply(nothing());
+    state.apply(empty_response());
     assert_eq!(state.open_request(0), None);
 
     assert_eq!(
@@ -115,7 +115,7 @@ fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
     assert_eq!(state.open_request(REQUEST_LIFETIME_MS), None);
 
     state.apply(decide("a", RequestStatus::Declined));
-    state.apply(nothing());
+    state.apply(empty_response());
     state.apply(request("a", 2));
     assert_eq!(state.open_request(2), None);
 }
@@ -136,7 +136,7 @@ fn a_request_lasts_while_its_hub_repeats_it_and_ends_with_that_hub() {
 }
 
 #[test]
-fn a_bundle_that_has_left_shows_as_sent_in_either_order() {
+fn a_sent_bundle_shows_as_sent_in_either_order() {
     for order in [
         [RequestStatus::Sent, RequestStatus::Declined],
         [RequestStatus::Declined, RequestStatus::Sent],
@@ -151,7 +151,7 @@ fn a_bundle_that_has_left_shows_as_sent_in_either_order() {
 }
 
 #[test]
-fn a_hub_in_a_loop_gets_few_requests_and_mails_through() {
+fn requests_and_mails_from_a_looping_hub_are_limited_per_day() {
     let mut state = HubState::default();
     let requests = (0..100)
         .filter(|n| state.apply(request(&n.to_string(), *n)).request.is_some())
@@ -173,7 +173,7 @@ fn a_hub_in_a_loop_gets_few_requests_and_mails_through() {
 fn an_offer_that_returns_is_announced_once() {
     let mut state = HubState::default();
     assert_eq!(state.apply(offer("1.1", 0)).offers.len(), 1);
-    state.apply(nothing());
+    state.apply(empty_response());
     assert_eq!(state.offer(OfferKind::App), None);
 
     assert_eq!(state.apply(offer("1.1", 2 * DAY_MS)).offers, []);

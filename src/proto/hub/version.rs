@@ -5,29 +5,29 @@
 //! a pre-release, digits in a label count as numbers, and the build is ignored. Any other text has
 //! no order.
 
-/// No version is longer, so numbers of this width compare as texts do.
+/// Numbers are padded to this width, so that they compare correctly as text. No version is longer.
 const NUMBER_WIDTH: usize = 64;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    /// Without zeros at the end.
+struct SortKey {
+    /// The padded numbers of the version, without trailing zero components.
     numbers: Vec<String>,
     is_final: bool,
     label: String,
 }
 
 pub fn has_order(version: &str) -> bool {
-    key(version).is_some()
+    sort_key(version).is_some()
 }
 
-/// False if either has no order.
-pub fn is_higher(version: &str, than: &str) -> bool {
-    key(version)
-        .zip(key(than))
-        .is_some_and(|(version, than)| version > than)
+/// Whether `version` is higher than `other`. Returns false if either has no order.
+pub fn is_higher(version: &str, other: &str) -> bool {
+    sort_key(version)
+        .zip(sort_key(other))
+        .is_some_and(|(version, other)| version > other)
 }
 
-fn key(version: &str) -> Option<Key> {
+fn sort_key(version: &str) -> Option<SortKey> {
     let version = version.strip_prefix(['v', 'V']).unwrap_or(version);
     let version = version
         .split_once('+')
@@ -45,7 +45,7 @@ fn key(version: &str) -> Option<Key> {
         .collect::<Option<Vec<_>>>()?;
     while numbers.pop_if(|last| *last == padded("0")).is_some() {}
 
-    Some(Key {
+    Some(SortKey {
         numbers,
         is_final: label.is_empty(),
         label: padded(label),
@@ -72,8 +72,8 @@ fn padded(text: &str) -> String {
 mod tests {
     use super::{has_order, is_higher};
 
-    /// The array on the line of the hub's test that begins with `const NAME`.
-    fn list_of_the_hub(name: &str) -> Vec<&'static str> {
+    /// Reads the array of strings that the hub's test declares as `const NAME`.
+    fn hub_test_list(name: &str) -> Vec<&'static str> {
         let test = include_str!("../../../docs/examples/hub/app.test.js");
         let (_, rest) = test.split_once(&format!("const {name} = [")).unwrap();
         rest.split_once(']')
@@ -87,15 +87,15 @@ mod tests {
 
     #[test]
     fn versions_have_the_order_that_the_hub_gives_them() {
-        let ascending = list_of_the_hub("ASCENDING");
+        let ascending = hub_test_list("ASCENDING");
         assert!(ascending.len() > 5);
-        for (at, one) in ascending.iter().enumerate() {
-            for (other_at, other) in ascending.iter().enumerate() {
-                assert_eq!(is_higher(one, other), at > other_at, "{one} {other}");
+        for (index, one) in ascending.iter().enumerate() {
+            for (other_index, other) in ascending.iter().enumerate() {
+                assert_eq!(is_higher(one, other), index > other_index, "{one} {other}");
             }
         }
 
-        let unordered = list_of_the_hub("UNORDERED");
+        let unordered = hub_test_list("UNORDERED");
         assert!(!unordered.is_empty());
         for version in unordered {
             assert!(

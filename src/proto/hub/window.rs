@@ -7,16 +7,16 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u16 = 24 * 60;
-/// A shorter window could pass between two check-ins that fail.
+/// The minimum length of a window. A shorter one could pass between two check-ins that fail.
 const MINUTES_MIN: u16 = 15;
-const FORM: &str =
+const FORMAT_HINT: &str =
     "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
 
-/// `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs to the day on which it
-/// opens.
+/// A weekly window, written as `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs
+/// to the day on which it opens.
 #[derive(Debug, Clone)]
 pub struct Window {
-    /// From Monday on.
+    /// Whether the window opens on each day of the week, starting with Monday.
     days: [bool; 7],
     opens_minute: u16,
     length_minutes: u16,
@@ -39,10 +39,9 @@ impl Window {
         } else {
             now.weekday().previous()
         };
-        let is_its_day = self.days.get(usize::from(
-            opened_on.to_monday_zero_offset().unsigned_abs(),
-        )) == Some(&true);
-        is_its_day && (minute + DAY_MINUTES - self.opens_minute) % DAY_MINUTES < self.length_minutes
+        let day_index = usize::from(opened_on.to_monday_zero_offset().unsigned_abs());
+        let minutes_since_opening = (minute + DAY_MINUTES - self.opens_minute) % DAY_MINUTES;
+        self.days.get(day_index) == Some(&true) && minutes_since_opening < self.length_minutes
     }
 }
 
@@ -53,18 +52,20 @@ impl FromStr for Window {
         // Word processors turn a hyphen into a dash.
         let text = text.replace('–', "-");
         let words = Vec::from_iter(text.split_whitespace());
-        let at = words
+        let hours_index = words
             .iter()
             .position(|word| word.contains(':'))
-            .ok_or(FORM)?;
-        let (days, hours, zone) = match words.split_at(at) {
+            .ok_or(FORMAT_HINT)?;
+        let (days, hours, zone) = match words.split_at(hours_index) {
             (days, [hours]) => (days, hours, "UTC"),
             (days, [hours, zone]) => (days, hours, *zone),
-            _ => return Err(FORM.to_owned()),
+            _ => return Err(FORMAT_HINT.to_owned()),
         };
 
-        let (opens, closes) = hours.split_once('-').ok_or(FORM)?;
-        let (opens, closes) = parse_minute(opens).zip(parse_minute(closes)).ok_or(FORM)?;
+        let (opens, closes) = hours.split_once('-').ok_or(FORMAT_HINT)?;
+        let (opens, closes) = parse_minute_of_day(opens)
+            .zip(parse_minute_of_day(closes))
+            .ok_or(FORMAT_HINT)?;
         let length_minutes = if closes >= opens {
             closes - opens
         } else {
@@ -93,13 +94,13 @@ impl FromStr for Window {
     }
 }
 
-fn parse_minute(text: &str) -> Option<u16> {
+fn parse_minute_of_day(text: &str) -> Option<u16> {
     let (hour, minute) = text
         .split_once(':')
         .filter(|(_, minute)| minute.len() == 2)?;
     let (hour, minute) = (hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?);
-    Some(u16::from(hour) * 60 + u16::from(minute))
-        .filter(|total| minute < 60 && *total <= DAY_MINUTES)
+    let total = u16::from(hour) * 60 + u16::from(minute);
+    (minute < 60 && total <= DAY_MINUTES).then_some(total)
 }
 
 fn parse_days(text: &str) -> Option<[bool; 7]> {

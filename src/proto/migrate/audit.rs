@@ -1,4 +1,4 @@
-//! Audit entries below format level 3, which have only a text.
+//! Converts the audit entries from below format level 3, which have only a text, to typed records.
 
 use super::texts::{number_after, resources};
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
@@ -7,11 +7,11 @@ use crate::control::update::preview::Preview;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
-const CHECKS: &str = "checks release ";
-const CANCELS: &str = "cancels the update to release ";
-const BEGINS: &str = "begins the update to release ";
-const RESTARTS: &str = "asks node ";
-const INVITES: &str = "makes an invite for one node";
+const CHECK_RELEASE_PREFIX: &str = "checks release ";
+const CANCEL_RELEASE_PREFIX: &str = "cancels the update to release ";
+const BEGIN_UPDATE_PREFIX: &str = "begins the update to release ";
+const RESTART_NODE_PREFIX: &str = "asks node ";
+const INVITE_NODE_PREFIX: &str = "makes an invite for one node";
 
 /// The first prefix that matches gives the action.
 const PREFIXES: &[(&str, Action)] = &[
@@ -27,8 +27,8 @@ const PREFIXES: &[(&str, Action)] = &[
     ("removes node", Action::RemoveNode),
     ("replaces node", Action::ReplaceNode),
     ("changes node", Action::ChangeNode),
-    (RESTARTS, Action::RestartNode),
-    (INVITES, Action::InviteNode),
+    (RESTART_NODE_PREFIX, Action::RestartNode),
+    (INVITE_NODE_PREFIX, Action::InviteNode),
     ("pauses handoff", Action::PauseHandoff),
     ("lets handoff go on", Action::ResumeHandoff),
     ("stages a plan", Action::StagePlan),
@@ -36,9 +36,9 @@ const PREFIXES: &[(&str, Action)] = &[
     ("commits plan", Action::CommitPlan),
     ("recovers ", Action::Recover),
     ("accepts the loss", Action::Recover),
-    (CHECKS, Action::CheckRelease),
-    (CANCELS, Action::CancelRelease),
-    (BEGINS, Action::BeginUpdate),
+    (CHECK_RELEASE_PREFIX, Action::CheckRelease),
+    (CANCEL_RELEASE_PREFIX, Action::CancelRelease),
+    (BEGIN_UPDATE_PREFIX, Action::BeginUpdate),
     ("pauses the update", Action::ControlUpdate),
     ("lets the update", Action::ControlUpdate),
     ("rolls the update", Action::ControlUpdate),
@@ -83,7 +83,9 @@ const PREFIXES: &[(&str, Action)] = &[
 ];
 
 pub fn record(text: &str) -> AuditRecord {
-    let detail = release(text).or_else(|| invite(text)).or_else(|| key(text));
+    let detail = release_detail(text)
+        .or_else(|| invite_detail(text))
+        .or_else(|| key_detail(text));
     AuditRecord {
         action: action(text),
         resources: resources(text),
@@ -97,11 +99,16 @@ fn action(text: &str) -> Action {
         text.split_once("ttl from ")
             .is_some_and(|(_, rest)| !rest.contains(" to none"))
     };
-    match PREFIXES
+    let is_about_bundle = || {
+        text.split_once(' ')
+            .is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle "))
+    };
+    let by_prefix = PREFIXES
         .iter()
         .find(|(prefix, _)| text.starts_with(prefix))
-        .map(|(_, action)| *action)
-    {
+        .map(|(_, action)| *action);
+
+    match by_prefix {
         Some(Action::Change) if text.ends_with(" for CSV") => Action::Internal,
         Some(Action::Change) if text.starts_with("changes bucket") && sets_ttl() => {
             Action::ChangeTtl
@@ -112,18 +119,13 @@ fn action(text: &str) -> Action {
             Action::Create
         }
         Some(action) => action,
-        None if text
-            .split_once(' ')
-            .is_some_and(|(_verb, rest)| rest.starts_with("diagnostics bundle ")) =>
-        {
-            Action::ShareBundle
-        }
+        None if is_about_bundle() => Action::ShareBundle,
         None => Action::Internal,
     }
 }
 
-fn release(text: &str) -> Option<Detail> {
-    let (release, file) = text.strip_prefix(CHECKS)?.split_once(": ")?;
+fn release_detail(text: &str) -> Option<Detail> {
+    let (release, file) = text.strip_prefix(CHECK_RELEASE_PREFIX)?.split_once(": ")?;
     let (bytes, sha256) = file.split_once(" bytes, SHA-256 ")?;
     let file = ReleaseFile {
         bytes: bytes.parse().ok()?,
@@ -135,9 +137,9 @@ fn release(text: &str) -> Option<Detail> {
     })))
 }
 
-fn invite(text: &str) -> Option<Detail> {
+fn invite_detail(text: &str) -> Option<Detail> {
     let (reference, stamp) = text
-        .strip_prefix(INVITES)?
+        .strip_prefix(INVITE_NODE_PREFIX)?
         .split_once(" (ref ")?
         .1
         .strip_suffix(')')?
@@ -148,7 +150,7 @@ fn invite(text: &str) -> Option<Detail> {
     })
 }
 
-fn key(text: &str) -> Option<Detail> {
+fn key_detail(text: &str) -> Option<Detail> {
     let hash = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
     u64::from_str_radix(hash, 16).ok().map(Detail::Key)
 }

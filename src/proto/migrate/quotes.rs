@@ -22,8 +22,8 @@ pub fn remove(text: &mut String) {
     }
 }
 
-/// The same for the events of a crash report. A line end in a quote began a new row there, which
-/// has no date.
+/// Removes the quotes from the events of a crash report. A line break in a quote began a new row in
+/// the report, and such a row has no date.
 pub fn remove_from_events(rows: &mut Vec<String>) {
     let is_dated = |row: &String| {
         row.split(' ')
@@ -31,15 +31,17 @@ pub fn remove_from_events(rows: &mut Vec<String>) {
             .and_then(time::parse_rfc3339)
             .is_some()
     };
-    // The buffer may have overwritten the beginning of its oldest event.
+
+    // The buffer may have overwritten the beginning of its oldest event, so leading rows without a
+    // date may be part of a quote.
     let mut in_quote = rows.iter().any(is_dated);
     rows.retain_mut(|row| {
         if in_quote && !is_dated(row) {
             return false;
         }
-        let bytes = row.len();
+        let bytes_before = row.len();
         remove(row);
-        in_quote = row.len() != bytes;
+        in_quote = row.len() != bytes_before;
         true
     });
 }

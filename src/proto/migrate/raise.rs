@@ -29,8 +29,8 @@ pub enum Liveness {
     Absent,
 }
 
-/// `state` must be current, or this could finish a later update. No member that is up may run an
-/// unsupported release.
+/// Returns the next step towards [`Level::OLDEST`]. `state` must be current, or this could finish a
+/// later update. No member that is up may run an unsupported release.
 pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
     let Some(format) = Level::OLDEST.format() else {
         return RaiseStep::Done;
@@ -39,10 +39,10 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::Done;
     }
 
-    let older: Vec<_> = members(state)
+    let unsupported: Vec<_> = members(state)
         .filter(|(_, member)| !release::is_supported(&member.release))
         .collect();
-    if let Some((node, _)) = older
+    if let Some((node, _)) = unsupported
         .iter()
         .find(|(node, _)| liveness(*node) == Liveness::Unsettled)
     {
@@ -51,7 +51,7 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
 
     // A machine that is gone for good, or cannot announce itself, must not lock the others out of
     // their data. If it returns with its old program, the others refuse it.
-    if let Some((node, member)) = older.first() {
+    if let Some((node, member)) = unsupported.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement {
             addresses,
@@ -67,29 +67,38 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
 
     match &state.update.rollout {
         Some(rollout) if !state.update.open_releases().all(release::is_supported) => {
-            close(state, rollout, liveness)
+            close_update(state, rollout, liveness)
         }
         Some(_) | None => RaiseStep::Propose(Command::RaiseLevel(format)),
     }
 }
 
 /// Ends an update that was still open when this release was installed by hand.
-fn close(state: &State, rollout: &Rollout, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
+fn close_update(
+    state: &State,
+    rollout: &Rollout,
+    liveness: impl Fn(NodeId) -> Liveness,
+) -> RaiseStep {
     let propose = |command| RaiseStep::Propose(Command::Update(command));
     let still_serves = |(node, member): &(NodeId, &Member)| {
         release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
     };
     let serving = members(state).find(still_serves).map(|(node, _)| node);
 
-    // Finishing it would install that release, which has never run here, without a way back.
+    // Finishing an update to a newer release would install that release, which has never run here,
+    // without a way back.
     if !rollout.is_back && release::is_newer(&rollout.release, release::own()) {
         let roll_back = UpdateCommand::RollBack {
             at_ms: rollout.begun_ms + 1,
         };
-        return serving.map_or_else(|| propose(roll_back), RaiseStep::WayBackOpen);
+        return match serving {
+            Some(node) => RaiseStep::WayBackOpen(node),
+            None => propose(roll_back),
+        };
     }
 
-    // A serving member reports for itself. `update finish` there needs the reports of the others.
+    // A serving member reports for itself. `update finish` on that member needs the reports of the
+    // others.
     let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
     if let Some((node, _)) =
         members(state).find(|member| !is_updated(member.0) && !still_serves(member))
@@ -105,7 +114,10 @@ fn close(state: &State, rollout: &Rollout, liveness: impl Fn(NodeId) -> Liveness
         });
     }
 
-    serving.map_or_else(|| propose(UpdateCommand::Finish), RaiseStep::WayBackOpen)
+    match serving {
+        Some(node) => RaiseStep::WayBackOpen(node),
+        None => propose(UpdateCommand::Finish),
+    }
 }
 
 fn members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {

@@ -1,5 +1,5 @@
-//! The bytes and the rules of earlier releases, and the way from them to the oldest level that
-//! serves.
+//! Tests the stored bytes and the rules of earlier releases, and the migration from them to the
+//! oldest level at which a node serves.
 
 use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
@@ -58,14 +58,16 @@ fn offer(release: &str) -> Command {
 
 /// Applies each proposal, until there is none.
 fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
+    let liveness = |node: NodeId| {
+        if absent.contains(&node.0) {
+            Liveness::Absent
+        } else {
+            Liveness::Unsettled
+        }
+    };
+
     for _ in 0..10 {
-        match next_step(state, |node| {
-            if absent.contains(&node.0) {
-                Liveness::Absent
-            } else {
-                Liveness::Unsettled
-            }
-        }) {
+        match next_step(state, liveness) {
             RaiseStep::Propose(command) => assert_eq!(state.apply(command), Ok(Applied::Changed)),
             ended @ (RaiseStep::Done | RaiseStep::WaitFor(_) | RaiseStep::WayBackOpen(_)) => {
                 return ended;
@@ -94,13 +96,19 @@ fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_s
         assert_eq!(migrate(&mut state, &[]), RaiseStep::WaitFor(NodeId(3)));
         assert_eq!(state, before);
 
-        let mut without_it = state.clone();
+        let mut with_absent_member = state.clone();
         announce(&mut state, &[3], "0.6.0");
         assert_eq!(
-            [migrate(&mut state, &[]), migrate(&mut without_it, &[3])],
+            [
+                migrate(&mut state, &[]),
+                migrate(&mut with_absent_member, &[3])
+            ],
             [RaiseStep::Done, RaiseStep::Done]
         );
-        assert_eq!([state.level(), without_it.level()], [Level::OLDEST; 2]);
+        assert_eq!(
+            [state.level(), with_absent_member.level()],
+            [Level::OLDEST; 2]
+        );
     }
 }
 
@@ -204,6 +212,7 @@ fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
             }))
             .unwrap();
     };
+
     let mut state = three_machines("0.6.0");
     create(&mut state, "old");
     assert_eq!(state.fleet_volume("old"), 0);
@@ -226,6 +235,7 @@ fn level_one_has_these_bytes() {
     };
     state.sections.format = Some(format.clone());
     let bytes = postcard::to_vec(&state).unwrap();
+
     let stored = [
         codec::hex(&Command::RaiseLevel(format).to_bytes()),
         codec::hex(bytes.strip_prefix(&head[..]).unwrap()),
@@ -246,13 +256,14 @@ fn level_two_has_these_bytes() {
         Command::StartCacheDrops,
     ]
     .map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2.hex")
+
+    let (golden_commands, golden_sections) = include_str!("golden_level_2.hex")
         .trim()
         .rsplit_once('\n')
         .unwrap();
-    assert_eq!(commands.join("\n"), of_commands);
+    assert_eq!(commands.join("\n"), golden_commands);
     assert!(
-        codec::hex(&bytes).ends_with(of_sections),
+        codec::hex(&bytes).ends_with(golden_sections),
         "{}",
         codec::hex(&bytes)
     );
@@ -275,13 +286,14 @@ fn volumes_and_the_end_of_presence_have_these_bytes() {
         },
     ]
     .map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex")
+
+    let (golden_commands, golden_sections) = include_str!("golden_level_2_fleets.hex")
         .trim()
         .rsplit_once('\n')
         .unwrap();
-    assert_eq!(commands.join("\n"), of_commands);
+    assert_eq!(commands.join("\n"), golden_commands);
     assert!(
-        codec::hex(&bytes).ends_with(of_sections),
+        codec::hex(&bytes).ends_with(golden_sections),
         "{}",
         codec::hex(&bytes)
     );
@@ -321,13 +333,14 @@ fn level_three_has_these_bytes() {
         Command::App(AddOutputs(["b".to_owned()].into())),
         raise,
     ];
-    let (of_commands, of_sections) = include_str!("golden_level_3.hex")
+
+    let (golden_commands, golden_sections) = include_str!("golden_level_3.hex")
         .trim()
         .rsplit_once('\n')
         .unwrap();
     assert_eq!(
         commands.map(|it| codec::hex(&it.to_bytes())).join("\n"),
-        of_commands
+        golden_commands
     );
 
     let mut state = State::default();
@@ -339,7 +352,7 @@ fn level_three_has_these_bytes() {
         .insert(BucketId(7), crate::kv::object::Stamp(300));
     let bytes = postcard::to_vec(&state).unwrap();
     assert!(
-        codec::hex(&bytes).ends_with(of_sections),
+        codec::hex(&bytes).ends_with(golden_sections),
         "{}",
         codec::hex(&bytes)
     );
@@ -375,6 +388,7 @@ fn an_update_is_stored_in_these_bytes() {
         stage,
         machines: machines.clone().into(),
     };
+
     for (number, stage) in [Stage::Paused, Stage::Going, Stage::Finished]
         .into_iter()
         .enumerate()

@@ -11,7 +11,7 @@ use crate::diagnostics::facts::{CrashCause, EventFacts};
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
-/// The resources that a sentence names, as in "bucket `meters`".
+/// Returns the resources that a sentence names, as in "bucket `meters`".
 pub(super) fn resources(text: &str) -> Vec<Resource> {
     let outside = text.split('`').step_by(2);
     let quoted = text.split('`').skip(1).step_by(2);
@@ -42,7 +42,7 @@ pub(super) fn number_after(text: &str, phrase: &str) -> Option<u64> {
         .ok()
 }
 
-/// `kind` is the name of a timeline entry's kind.
+/// Derives the facts of a timeline entry from its text. `kind` is the name of the entry's kind.
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     let mut facts = EventFacts {
         resources: resources(text),
@@ -84,7 +84,7 @@ fn crash_cause(text: &str) -> CrashCause {
     }
 }
 
-/// The exit status in the reason of a crash report, as a shell shows it.
+/// Returns the exit status in the reason of a crash report, as a shell shows it.
 pub fn exit_status(reason: &str) -> Option<i32> {
     if reason.starts_with("SIGKILL") {
         return Some(128 + 9);

@@ -45,7 +45,7 @@ impl Register {
     }
 }
 
-/// A counter. A call returns the new count.
+/// A stored object that counts its calls. Each call returns the new count.
 #[derive(Default)]
 struct Counter {
     row: Register,
@@ -126,7 +126,7 @@ impl Counter {
         Row::decode(&self.row.value.as_ref().unwrap().0.0).unwrap()
     }
 
-    fn after(calls: u64) -> Self {
+    fn after_calls(calls: u64) -> Self {
         let mut counter = Self {
             now_ms: 1 << 40,
             ..Self::default()
@@ -138,7 +138,7 @@ impl Counter {
 
 #[test]
 fn a_busy_object_remembers_700_keys_and_rewrites_few_of_them() {
-    let mut counter = Counter::after(2000);
+    let mut counter = Counter::after_calls(2000);
     let before = counter.written_bytes();
     assert!((2001..=2200).all(|once| counter.add(once) == once));
     let bytes_per_call = (counter.written_bytes() - before) / 200;
@@ -153,8 +153,8 @@ fn a_busy_object_remembers_700_keys_and_rewrites_few_of_them() {
 }
 
 #[test]
-fn an_archive_goes_when_its_keys_have_expired() {
-    let mut counter = Counter::after(100);
+fn an_archive_is_deleted_when_its_keys_have_expired() {
+    let mut counter = Counter::after_calls(100);
     for once in 101..=116 {
         assert_eq!(counter.add(100), 100, "one of the last sixteen");
         counter.now_ms += DAY_MS;
@@ -166,7 +166,7 @@ fn an_archive_goes_when_its_keys_have_expired() {
 
 #[test]
 fn a_removed_object_leaves_no_archive() {
-    let mut counter = Counter::after(39);
+    let mut counter = Counter::after_calls(39);
     counter.is_removed = true;
     counter.add(40);
     assert!(counter.row().done.is_empty());
@@ -182,14 +182,14 @@ fn a_removed_object_leaves_no_archive() {
 
 #[test]
 fn a_new_row_does_not_inherit_the_archive_of_a_deleted_one() {
-    let mut counter = Counter::after(100);
+    let mut counter = Counter::after_calls(100);
     counter.row.value = None;
     assert!((1..=100).all(|count| counter.add(101 - count) == count));
 }
 
 #[test]
 fn a_row_outlives_its_archive() {
-    let mut counter = Counter::after(100);
+    let mut counter = Counter::after_calls(100);
     counter.archive.value = None;
     assert_eq!(counter.add(101), 101);
     assert!(counter.row().archive.is_none());
@@ -197,7 +197,7 @@ fn a_row_outlives_its_archive() {
 
 #[test]
 fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
-    let mut counter = Counter::after(100);
+    let mut counter = Counter::after_calls(100);
     counter.archive.value.as_mut().unwrap().0 = Blob(codec::seal(VERSION + 1, &[], &0_u8).into());
     assert_eq!(
         counter.run(call(101, "1")).unwrap_err(),
@@ -206,7 +206,7 @@ fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
 }
 
 #[test]
-fn rival_turns_that_stop_at_any_step_count_each_key_once() {
+fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
     for seed in 0..40_u64 {
         let mut draws = 0_u64;
         let mut draw = |below: u64| {
@@ -219,8 +219,8 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
         let mut newest = 0;
 
         while newest < 150 {
-            let rival = draw(3);
-            let (once, (mut turn, step)) = turns.remove(&rival).unwrap_or_else(|| {
+            let slot = draw(3);
+            let (once, (mut turn, step)) = turns.remove(&slot).unwrap_or_else(|| {
                 newest += draw(2);
                 let once = if draw(3) == 0 {
                     draw(newest + 1)
@@ -239,7 +239,7 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
                 );
             }
             if !matches!(step, Step::End) && draw(20) != 0 {
-                turns.insert(rival, (once, (turn, step)));
+                turns.insert(slot, (once, (turn, step)));
             }
         }
 
@@ -250,7 +250,9 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
                 .all(|(once, count)| counter.add(*once) == *count),
             "seed {seed}"
         );
-        (0..=newest).for_each(|once| _ = counter.add(once));
+        for once in 0..=newest {
+            counter.add(once);
+        }
         assert_eq!(
             counter.row().state.as_ref().map(number),
             Some(newest + 1),
@@ -279,7 +281,7 @@ fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
 
 #[test]
 fn the_stored_bytes_stay_as_they_are() {
-    let counter = Counter::after(ROW_CALLS_MAX as u64);
+    let counter = Counter::after_calls(ROW_CALLS_MAX as u64);
     let (row, archive) = (
         counter.row.value.unwrap().0,
         counter.archive.value.unwrap().0,

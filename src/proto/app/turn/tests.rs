@@ -1,4 +1,4 @@
-//! The stored form of an object, and the rules that take longer than a simulation.
+//! The stored form of an object, and the rules that span more time than a simulation covers.
 
 use super::{Change, Json, Refusal, Row, Step, Trigger, Turn};
 use crate::app::row::STUCK_ALARM;
@@ -13,8 +13,9 @@ fn call(once: Option<u64>) -> Trigger {
     }
 }
 
-/// Returns whether the method ran, and the refusal.
-fn turn(
+/// Runs one turn against `stored`. Returns whether the method ran, and the refusal if there was
+/// one.
+fn run_turn(
     stored: &mut Option<Vec<u8>>,
     trigger: Trigger,
     outcome: Result<Change, String>,
@@ -28,10 +29,12 @@ fn turn(
     if matches!(step, Step::ReadArchive) {
         step = turn.on_archive_read(None, now_ms);
     }
-    let runs = matches!(step, Step::Run { .. });
-    if runs {
+
+    let has_run = matches!(step, Step::Run { .. });
+    if has_run {
         step = turn.on_method_result(outcome, now_ms);
     }
+
     if let Step::Write(action, _) = step {
         *stored = if let Action::Put { body, .. } = action {
             Some(body.0.to_vec())
@@ -40,7 +43,7 @@ fn turn(
         };
         turn.on_written(String::new(), now_ms);
     }
-    (runs, turn.take_response().unwrap().err())
+    (has_run, turn.take_response().unwrap().err())
 }
 
 #[test]
@@ -62,7 +65,7 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
     ] {
         let mut stored = Some(value.into());
         std::assert_matches!(
-            turn(&mut stored, call(Some(1)), Ok(Change::default()), 0),
+            run_turn(&mut stored, call(Some(1)), Ok(Change::default()), 0),
             (false, Some(_)),
             "{value}"
         );
@@ -74,13 +77,14 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
 fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_after_its_removal() {
     let mut stored = None;
     let mut runs =
-        |once, now_ms| turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
+        |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
     assert!((0..100).all(|once| runs(once, 0)) && !runs(0, 0));
     assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
     assert!(!runs(89, 600_000) && runs(88, 600_000));
+
     for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(
-            turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms),
+            run_turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms),
             (false, None)
         );
         assert_eq!(stored.is_some(), is_kept);
@@ -92,7 +96,7 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
     let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
     let mut now_ms = 0;
     for tries in 0..100 {
-        assert!(turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
+        assert!(run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
         let row = Row::decode(stored.as_ref().unwrap()).unwrap();
         now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
         assert_eq!(
@@ -100,8 +104,9 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
             (Some(now_ms), tries >= 3)
         );
     }
+
     let state = serde_json::from_str::<Json>("1").ok();
-    turn(
+    run_turn(
         &mut stored,
         Trigger::Wake,
         Ok(Change {
@@ -117,13 +122,11 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
 #[test]
 fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_check() {
     let mut stored = Some(br#"{"due":0,"format":1,"state":1,"wake_at":0}"#.to_vec());
-    assert_eq!(
-        [1 << 40, 5, 6].map(|now_ms| turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0),
-        [true, true, false]
-    );
+    let runs = |now_ms| run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0;
+    assert_eq!([1 << 40, 5, 6].map(runs), [true, true, false]);
 }
 
-fn enqueueing(group: &str, text: &str) -> Change {
+fn change_with_job(group: &str, text: &str) -> Change {
     let put = format!(
         r#"{{"bucket":"q","key":"random","value":{{"text":"{text}"}},"job":{{"group":"{group}"}}}}"#
     );
@@ -140,7 +143,7 @@ fn a_long_outage_makes_an_object_forget_no_recent_call() {
         state: serde_json::from_str("1").ok(),
         ..Change::default()
     };
-    let mut runs = |once, now_ms| turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
+    let mut runs = |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
     assert!(runs(0, 0) && (1..50).all(|once| runs(once, 1 << 40)));
     assert!(!runs(0, 1 << 40));
 }
@@ -149,7 +152,7 @@ fn a_long_outage_makes_an_object_forget_no_recent_call() {
 fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
     let refusal = |waiting_bytes, group, job: Option<&str>| {
         let row = Row {
-            out: enqueueing("full", &"x".repeat(waiting_bytes)).out,
+            out: change_with_job("full", &"x".repeat(waiting_bytes)).out,
             ..Row::default()
         };
         let job = job.map(|key| RunningJob {
@@ -163,10 +166,11 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
         turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
         std::assert_matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. });
 
-        turn.on_method_result(Ok(enqueueing(group, "new")), 0);
+        turn.on_method_result(Ok(change_with_job(group, "new")), 0);
         assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
         turn.take_response().and_then(Result::err)
     };
+
     assert_eq!(
         [refusal(1, "other", None), refusal(1, "full", Some("full"))],
         [None, None]
@@ -190,7 +194,7 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
 }
 
 #[test]
-fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
+fn a_repeated_timer_derives_the_same_job_keys_and_the_next_timer_does_not() {
     let fire = |seed: Tag, text, now_ms| {
         let stored = format!(
             r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#,
@@ -198,13 +202,14 @@ fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
         );
         let mut turn = Turn::new(Trigger::Timer, 1);
         turn.on_read(Some((stored.as_bytes(), String::new())), now_ms);
-        turn.on_method_result(Ok(enqueueing("g", text)), now_ms);
+        turn.on_method_result(Ok(change_with_job("g", text)), now_ms);
         (turn.row().out[0].key.clone(), turn.row().seed.unwrap())
     };
-    let (name, next_seed) = fire(Tag(1), "invoice", 5);
-    assert_eq!(fire(Tag(1), "invoice", 9999), (name.clone(), next_seed));
-    assert_ne!(fire(Tag(1), "another", 5).0, name);
-    assert_ne!(fire(next_seed, "invoice", 5).0, name);
+
+    let (job_key, next_seed) = fire(Tag(1), "invoice", 5);
+    assert_eq!(fire(Tag(1), "invoice", 9999), (job_key.clone(), next_seed));
+    assert_ne!(fire(Tag(1), "another", 5).0, job_key);
+    assert_ne!(fire(next_seed, "invoice", 5).0, job_key);
 }
 
 #[test]
@@ -215,7 +220,7 @@ fn an_old_backlog_is_tried_twice_a_minute() {
         error: String::new(),
     });
     let mut row = Row {
-        out: enqueueing("full", "job").out,
+        out: change_with_job("full", "job").out,
         failure,
         ..Row::default()
     };
@@ -226,7 +231,7 @@ fn an_old_backlog_is_tried_twice_a_minute() {
 #[test]
 fn a_slow_clock_makes_a_removed_object_forget_no_call() {
     let mut stored = None;
-    turn(
+    run_turn(
         &mut stored,
         call(Some(0)),
         Ok(Change {
@@ -235,8 +240,8 @@ fn a_slow_clock_makes_a_removed_object_forget_no_call() {
         }),
         0,
     );
-    turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
-    assert!(!turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
+    run_turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
+    assert!(!run_turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
 }
 
 #[test]
