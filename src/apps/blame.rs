@@ -23,7 +23,7 @@ pub(crate) enum Obstacle {
     /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a
     /// job's tries.
     Refusal { status: u16, detail: String },
-    /// An external server has failed. An outage uses up no try either.
+    /// An external server has failed. If it has an outage, the job uses up no try.
     Server(ServerFailure),
 }
 
@@ -52,6 +52,7 @@ impl Obstacle {
         if let Some(failure) = response.extensions().get::<ServerFailure>() {
             return Some(Self::Server(failure.clone()));
         }
+
         let status = response.status().as_u16();
         if !matches!(status, 404 | 429 | 503 | 504 | 507)
             || response.headers().contains_key(FROM_SERVER_HEADER)

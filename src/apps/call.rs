@@ -36,8 +36,8 @@ pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Handlers,
-    /// The handler's calls without a sign-in. Anybody can send them, so they share no process with
-    /// other callers.
+    /// Handler calls from callers who are not signed in. Anybody can send them, so they share no
+    /// process with other callers.
     Visitors,
     Methods,
     /// The methods that the handler calls for visitors.
@@ -69,7 +69,7 @@ pub enum WebCaller {
 }
 
 impl WebCaller {
-    /// `None` if the user no longer exists.
+    /// Builds the caller for the user `name`. Returns `None` if the user no longer exists.
     pub fn user(state: &State, name: &str) -> Option<Self> {
         let user = state.users.get(name)?;
         let groups = state.groups_of(name).clone();
@@ -84,7 +84,7 @@ impl WebCaller {
 
 #[derive(Debug)]
 pub enum CallError {
-    /// The cluster has no app, or one without code.
+    /// The cluster has no app, or its app has no code.
     NoApp,
     NotRunning,
     Busy,
@@ -97,10 +97,11 @@ pub enum CallError {
     Store {
         status: u16,
     },
-    /// Ringfort refused a task's request before the task had changed anything, so the task can run
-    /// again later. Or a speculative method must run after a read of its row.
+    /// The call had no effect and can run again. Either Ringfort refused a task's request before
+    /// the task had changed anything, or a speculative method must wait for a read of its row.
     Deferred,
-    /// A speculative method failed.
+    /// A speculative method failed. Such a method runs on the local replica's row, which may be
+    /// stale.
     Unconfirmed(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -118,13 +119,14 @@ impl From<NodeError> for CallError {
 pub struct UnconfirmedFailure {
     pub(crate) call: Call,
     pub(crate) failure: Failure,
-    /// It was the first failure that broke its process.
+    /// Whether this was the first failure that broke the engine process.
     pub(crate) broke_process: bool,
+    /// Whether Ringfort or an external server could not serve one of the call's nested requests.
     pub(crate) met_obstacle: bool,
 }
 
 impl UnconfirmedFailure {
-    /// Ends its call with [`CallError::Unconfirmed`].
+    /// Passes this failure to the waiting caller, as [`CallError::Unconfirmed`].
     pub(crate) fn send(mut self) {
         let reply = std::mem::replace(&mut self.call.reply, oneshot::channel().0);
         let _caller_left = reply.send(Err(CallError::Unconfirmed(Box::new(self))));
@@ -137,16 +139,17 @@ impl fmt::Debug for UnconfirmedFailure {
     }
 }
 
-pub(crate) type Outcome = Result<Response<Bytes>, CallError>;
+pub(crate) type CallOutcome = Result<Response<Bytes>, CallError>;
 
 pub(crate) struct Call {
     pub(crate) work: Work,
     /// A number that identifies the calling device or, for a timer, the stored object.
     pub(crate) sender: Option<u64>,
     pub(crate) began: Instant,
-    pub(crate) reply: oneshot::Sender<Outcome>,
+    pub(crate) reply: oneshot::Sender<CallOutcome>,
 }
 
+/// What an engine process runs for a call: the `fetch` handler, an object's method, or a job.
 pub(crate) enum Work {
     Fetch {
         method: Method,
@@ -158,7 +161,7 @@ pub(crate) enum Work {
         identity: String,
         role: Role,
         share: Option<Arc<Share>>,
-        /// The id of a calling token that has no share.
+        /// The id of the caller's token, if the caller has no share.
         token: Option<u64>,
         _permits: (OwnedSemaphorePermit, Option<Part>),
     },
@@ -186,18 +189,20 @@ impl Work {
         }
     }
 
-    /// Selects the queue for this work of `sender`.
+    /// Selects the queue for this work. A visitor's method call uses the visitors' queue, if the
+    /// version has one.
     pub(crate) fn queue<'q, Q>(
         &self,
         sender: Option<u64>,
         queues: &'q BTreeMap<Role, Q>,
     ) -> Option<&'q Q> {
-        let is_of_visitor =
-            self.role() == Role::Methods && sender.is_some_and(is_number_of_visitor);
-        queues
-            .get(&Role::VisitorMethods)
-            .filter(|_| is_of_visitor)
-            .or_else(|| queues.get(&self.role()))
+        if self.role() == Role::Methods
+            && sender.is_some_and(is_number_of_visitor)
+            && let Some(queue) = queues.get(&Role::VisitorMethods)
+        {
+            return Some(queue);
+        }
+        queues.get(&self.role())
     }
 
     pub(crate) fn is_speculative(&self) -> bool {

@@ -16,8 +16,8 @@ pub enum CodingError {
     Damaged(#[from] io::Error),
 }
 
-/// Returns the plain body, and makes `headers` describe that. A name that is no compression, such
-/// as `identity` or a device's `utf-8`, changes nothing.
+/// Returns the decompressed body, and updates `headers` to describe it. A coding that is not a
+/// compression, such as `identity` or a device's `utf-8`, is ignored.
 pub fn decode(
     headers: &mut HeaderMap,
     mut body: Bytes,
@@ -47,6 +47,7 @@ pub fn decode(
         if decoder.take(bytes_max as u64 + 1).read_to_end(&mut plain)? > bytes_max {
             return Err(CodingError::TooLarge);
         }
+
         headers.remove(header::CONTENT_ENCODING);
         headers.insert(header::CONTENT_LENGTH, plain.len().into());
         body = plain.into();

@@ -1,5 +1,5 @@
-//! Records what each export of the app uses, and its recent errors. The diagnostics trace failures
-//! along these.
+//! Records the resources that each export of the app uses, and its recent errors. The diagnostics
+//! follow these dependencies to trace a failure to its cause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,17 +13,17 @@ use ringfort_proto::app::export_of;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
 use ringfort_proto::resource::{Resource, ResourceKind};
 
-/// An error that has not recurred for this long is over. It exceeds the longest back-off of a
-/// timer.
-const ERROR_MEMORY: Duration = Duration::from_secs(15 * 60);
+/// An error that has not recurred for this long is forgotten. This exceeds the longest back-off of
+/// a timer.
+const ERROR_RETENTION: Duration = Duration::from_secs(15 * 60);
 const ERRORS_MAX: usize = 64;
 
-/// What each export has used since its version started. It holds only names from the manifest,
-/// which bounds it.
+/// The resources that each export has used since its version started. Only names from the manifest
+/// are recorded, which bounds the size.
 #[derive(Default)]
-pub(crate) struct Uses(BTreeMap<String, Vec<Use>>);
+pub(crate) struct Uses(BTreeMap<String, Vec<ResourceUse>>);
 
-struct Use {
+struct ResourceUse {
     resource: Resource,
     has_read: bool,
 }
@@ -63,7 +63,7 @@ impl Uses {
         self.add(export, (kind, name), method == "GET");
     }
 
-    /// Records a put of a method, which is no nested request.
+    /// Records a method's put, which does not pass through [`Self::record`] as a nested request.
     pub(crate) fn record_put(&mut self, manifest: &Manifest, export: &str, bucket: &str) {
         if manifest.buckets.contains_key(bucket) {
             self.add(export, (Bucket, bucket), false);
@@ -74,23 +74,28 @@ impl Uses {
         let mut used = self.0.get_mut(export).into_iter().flatten();
         match used.find(|it| it.resource.kind == kind && it.resource.name == name) {
             Some(known) => known.has_read |= has_read,
-            None => self.0.entry(export.to_owned()).or_default().push(Use {
-                resource: kind.named(name),
-                has_read,
-            }),
+            None => self
+                .0
+                .entry(export.to_owned())
+                .or_default()
+                .push(ResourceUse {
+                    resource: kind.named(name),
+                    has_read,
+                }),
         }
     }
 
-    /// Each export with the buckets and queues that it has only written.
+    /// Pairs each export with the buckets and queues that it has written but never read.
     pub(crate) fn fills(&self) -> BTreeSet<(Resource, Resource)> {
-        let all = self
-            .0
-            .iter()
-            .flat_map(|(export, used)| used.iter().map(move |it| (export, it)));
-        let written = all.filter(|(_, it)| it.resource.kind == Bucket && !it.has_read);
-        written
-            .map(|(export, it)| (Export.named(export), it.resource.clone()))
-            .collect()
+        let mut fills = BTreeSet::new();
+        for (export, uses) in &self.0 {
+            for usage in uses {
+                if usage.resource.kind == Bucket && !usage.has_read {
+                    fills.insert((Export.named(export), usage.resource.clone()));
+                }
+            }
+        }
+        fills
     }
 
     pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
@@ -111,47 +116,40 @@ impl Uses {
     ) -> BTreeSet<(Resource, Resource)> {
         let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
         for (export, used) in &self.0 {
-            uses.extend(
-                used.iter()
-                    .map(|it| (Export.named(export), it.resource.clone())),
-            );
+            for usage in used {
+                uses.insert((Export.named(export), usage.resource.clone()));
+            }
         }
 
         for export in methods {
             let Some((class, method)) = export.split_once('.') else {
                 continue;
             };
-            let user = if method == "wake" {
+            let dependent = if method == "wake" {
                 Class.named(class)
             } else {
                 Resource::OBJECTS
             };
-            uses.insert((user, Export.named(export)));
-            uses.extend(
-                manifest
-                    .objects
-                    .get(class)
-                    .map(|it| (Export.named(export), Bucket.named(&it.bucket))),
-            );
+            uses.insert((dependent, Export.named(export)));
+            if let Some(declared) = manifest.objects.get(class) {
+                uses.insert((Export.named(export), Bucket.named(&declared.bucket)));
+            }
         }
 
         for (name, queue) in &manifest.queues {
-            uses.extend(
-                queue
-                    .worker_settings()
-                    .map(|it| (Bucket.named(name), Export.named(&it.export))),
-            );
+            if let Some(settings) = queue.worker_settings() {
+                uses.insert((Bucket.named(name), Export.named(&settings.export)));
+            }
         }
         for (name, task) in &manifest.tasks {
-            uses.extend(
-                task.call
-                    .as_deref()
-                    .and_then(export_of)
-                    .map(|it| (Task.named(name), Export.named(it))),
-            );
+            if let Some(export) = task.call.as_deref().and_then(export_of) {
+                uses.insert((Task.named(name), Export.named(export)));
+            }
         }
         for (name, sink) in &manifest.sinks {
-            uses.extend(export_of(&sink.to).map(|it| (Sink.named(name), Export.named(it))));
+            if let Some(export) = export_of(&sink.to) {
+                uses.insert((Sink.named(name), Export.named(export)));
+            }
         }
         uses
     }
@@ -160,37 +158,37 @@ impl Uses {
 impl RecentErrors {
     pub(crate) fn record(&mut self, component: Resource, text: String) {
         let now = time::mono();
-        self.0.retain(|_, it| now < it.last + ERROR_MEMORY);
+        self.0.retain(|_, it| now < it.last + ERROR_RETENTION);
 
         let key = (component, text);
         if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
-            let seen = self.0.entry(key).or_insert_with(|| Occurrences {
+            let occurrences = self.0.entry(key).or_insert_with(|| Occurrences {
                 count: 0,
                 first: WallTime::now(),
                 last: now,
             });
-            seen.count += 1;
-            seen.last = now;
+            occurrences.count += 1;
+            occurrences.last = now;
         }
     }
 
-    /// The handler or method with the most frequent error of the last minutes, and when that error
-    /// first occurred.
+    /// Returns the handler or method with the most frequent error of the last five minutes, and the
+    /// time at which that error first occurred.
     pub(crate) fn worst_call(&self) -> Option<(&Resource, WallTime)> {
-        let current = self.0.iter().filter(|((export, _), it)| {
+        let current = self.0.iter().filter(|((export, _), occurrences)| {
             (export.name == HANDLER || export.name.contains('.'))
-                && it.last.elapsed() < ERROR_MEMORY / 3
+                && occurrences.last.elapsed() < ERROR_RETENTION / 3
         });
         current
-            .max_by_key(|(_, it)| it.count)
-            .map(|((export, _), it)| (export, it.first))
+            .max_by_key(|(_, occurrences)| occurrences.count)
+            .map(|((export, _), occurrences)| (export, occurrences.first))
     }
 
     pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
         let recent = self
             .0
             .iter()
-            .filter(|(_, it)| it.last.elapsed() < ERROR_MEMORY);
+            .filter(|(_, it)| it.last.elapsed() < ERROR_RETENTION);
         recent.map(
             |((component, text), Occurrences { count, last, .. })| RecentError {
                 resources: vec![component.clone()],

@@ -14,7 +14,7 @@ use crate::host::{self, Host};
 use crate::manifest::web::{opened_path, paths_opened_to_devices};
 use crate::manifest::{Manifest, ObjectClass};
 use crate::package::{Package, TrustPolicy};
-use crate::setup::{self, Setup, Step};
+use crate::setup::{self, Setup, SetupStep};
 use crate::unsuitable_error;
 use crate::view::AppStatus;
 use ringfort_backup::app::AppPackages;
@@ -29,7 +29,7 @@ use ringfort_proto::app::{
 use ringfort_proto::change_log::sink::SinkCommand;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;
@@ -66,44 +66,37 @@ pub struct Plan {
 pub struct Review {
     pub plan: Plan,
     pub package: Bytes,
-    has_way_back: bool,
+    can_roll_back: bool,
     changes_setup: bool,
 }
 
 impl Review {
-    /// Why this package must not install by itself. A rollback restores only code, so nothing else
-    /// may change.
+    /// Returns the reason why an admin must approve this package, or `None` if it may be installed
+    /// automatically. A rollback restores only code, so an automatic installation may change
+    /// nothing else.
     pub fn why_admin_is_needed(&self) -> Option<&'static str> {
-        let reasons = [
-            (
-                !self.plan.new_rights.is_empty(),
-                "it gives the app new rights",
-            ),
-            (
-                self.changes_setup,
-                "it changes the site's set-up, which no rollback restores",
-            ),
-            (
-                self.plan.raises_format || !self.has_way_back,
-                "it could not be rolled back",
-            ),
-        ];
-        reasons
-            .into_iter()
-            .find_map(|(applies, why)| applies.then_some(why))
+        if !self.plan.new_rights.is_empty() {
+            Some("it gives the app new rights")
+        } else if self.changes_setup {
+            Some("it changes the site's set-up, which no rollback restores")
+        } else if self.plan.raises_format || !self.can_roll_back {
+            Some("it could not be rolled back")
+        } else {
+            None
+        }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyOptions {
-    /// Refuse if another deployment has happened since the plan with this revision.
+    /// If set, the deployment is refused when the app's revision has changed since the plan.
     pub revision: Option<u64>,
     /// Whether the new version is rolled back automatically if it fails.
     pub rolls_back: bool,
 }
 
-/// Enough for the largest package at 5 Mbit/s. A node that has just frozen delays a deployment by
-/// as much.
+/// How long a peer may take to send a planned package. It suffices for the largest package at 5
+/// Mbit/s. A node that has just frozen delays a deployment by this long.
 const PACKAGE_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Deployments {
@@ -115,8 +108,8 @@ pub struct Deployments {
     sinks: Arc<SinkService>,
     /// Ensures that only one package is unpacked and test-loaded at a time.
     deploy_lock: tokio::sync::Mutex<()>,
-    /// The last package that was planned here, by its digest, so that a browser need not send it
-    /// twice.
+    /// The last package that was planned on this node, with its digest, so that a browser need not
+    /// send it twice.
     planned: Mutex<Option<(String, Bytes)>>,
 }
 
@@ -171,24 +164,25 @@ impl Deployments {
         Ok(Review {
             plan,
             package: package.bytes.clone(),
-            has_way_back: package.source.is_some()
+            can_roll_back: package.source.is_some()
                 && running.is_some_and(|running| package.can_fall_back_to(&running)),
             changes_setup: !steps.is_empty(),
         })
     }
 
-    /// The package of a plan. Behind a load balancer, another node may have made the plan.
+    /// Returns the package of an earlier plan. Behind a load balancer, another node may have made
+    /// the plan, so the peers are queried too.
     pub async fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
-        if let Some(bytes) = self.planned_here(sha256) {
+        if let Some(bytes) = self.locally_planned_package(sha256) {
             return Ok(bytes);
         }
 
         let request = DiagnosisQuery::PlannedPackage(sha256.to_owned());
-        let (answers, _) = self
+        let (responses, _) = self
             .cluster
             .ask_all::<Option<String>>(request, PACKAGE_FETCH_TIMEOUT, async { None })
             .await;
-        let found = answers
+        let found = responses
             .into_iter()
             .flatten()
             .find_map(|text| codec::from_base64(&text));
@@ -199,10 +193,14 @@ impl Deployments {
 
     /// Responds to [`DiagnosisQuery::PlannedPackage`] with base64 text, or with null.
     pub fn handle_package_request(&self, sha256: &str) -> DiagnosisResponse {
-        answer(&self.planned_here(sha256).map(|bytes| codec::base64(&bytes)))
+        answer(
+            &self
+                .locally_planned_package(sha256)
+                .map(|bytes| codec::base64(&bytes)),
+        )
     }
 
-    fn planned_here(&self, sha256: &str) -> Option<Bytes> {
+    fn locally_planned_package(&self, sha256: &str) -> Option<Bytes> {
         self.planned
             .lock()
             .clone()
@@ -220,13 +218,17 @@ impl Deployments {
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
-        if options.revision.is_some_and(|seen| seen != plan.revision) && !plan.changes.is_empty() {
+        if options
+            .revision
+            .is_some_and(|planned| planned != plan.revision)
+            && !plan.changes.is_empty()
+        {
             return Err(Reason::Conflict
                 .because("the app's version has changed since the plan; apply the package again")
                 .into());
         }
 
-        // A later step must not find that the level cannot rise.
+        // Raise the format level first, so that a refusal cannot stop the deployment halfway.
         if let Some(level) = steps.iter().map(|step| step.command.level()).max() {
             self.control.require_level(caller, level).await?;
         }
@@ -236,31 +238,25 @@ impl Deployments {
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
         let version = package.deployment_record(self.cluster.time_ms());
-        let has_way_back = self
+        let can_roll_back = self
             .host
             .package()
             .is_none_or(|running| package.can_fall_back_to(&running));
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
-            is_on_trial: options.rolls_back && !plan.raises_format && has_way_back,
+            is_on_trial: options.rolls_back && !plan.raises_format && can_roll_back,
             fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
             paused: BTreeSet::new(),
         });
-        for (done, command) in steps
-            .into_iter()
-            .map(|step| step.command)
-            .chain([activate])
-            .enumerate()
-        {
-            let note = Box::pin(self.execute_command(caller, command)).await;
-            plan.notes.extend(note.map_err(|error| {
-                if done == 0 {
-                    error
-                } else {
-                    NodeError::DeploymentStopped(Box::new(error))
-                }
-            })?);
+
+        let commands = steps.into_iter().map(|step| step.command).chain([activate]);
+        for (index, command) in commands.enumerate() {
+            match Box::pin(self.execute_command(caller, command)).await {
+                Ok(note) => plan.notes.extend(note),
+                Err(error) if index == 0 => return Err(error),
+                Err(error) => return Err(NodeError::DeploymentStopped(Box::new(error))),
+            }
         }
 
         self.planned
@@ -272,10 +268,13 @@ impl Deployments {
         let outdated = machines
             .iter()
             .filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
-        let outdated = outdated.map(|it| {
+        let outdated = outdated.map(|status| {
             (
-                &it.machine,
-                it.problem.as_deref().unwrap_or("see `ringfort app status`"),
+                &status.machine,
+                status
+                    .problem
+                    .as_deref()
+                    .unwrap_or("see `ringfort app status`"),
             )
         });
         let missing = outdated.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
@@ -300,20 +299,25 @@ impl Deployments {
 
         // Verify the signature again, because the machine owner may no longer trust the signing
         // key.
-        let earlier = self.host.packages.open_stored(previous.package).await?;
+        let previous_package = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
         let current = self.active_package(&state).await?;
-        if current.as_ref().is_some_and(|it| {
-            report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())
+        if current.as_ref().is_some_and(|active| {
+            report_class_changes(
+                &previous_package.manifest,
+                &active.manifest,
+                &mut Vec::new(),
+            )
         }) {
             return Err(unsuitable_error(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
 
-        Box::pin(self.record_outputs(caller, &earlier)).await?;
-        Box::pin(self.host.packages.declare_buckets(&earlier)).await?;
-        let opened = current.and_then(|it| opened_path(&it.manifest, &earlier.manifest));
+        Box::pin(self.record_outputs(caller, &previous_package)).await?;
+        Box::pin(self.host.packages.declare_buckets(&previous_package)).await?;
+
+        let opened = current.and_then(|it| opened_path(&it.manifest, &previous_package.manifest));
         let opened = opened
             .map(|opened| format!(", which {opened}"))
             .unwrap_or_default();
@@ -322,6 +326,7 @@ impl Deployments {
             state.current_app()?.version,
             previous.version
         );
+
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback {
             why,
@@ -359,8 +364,11 @@ impl Deployments {
     ) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
+
         if self.host.is_held() {
-            if let Some(bucket) = self.endangered_bucket().filter(|_| !accepts_overwrite) {
+            if let Some(bucket) = self.endangered_bucket()
+                && !accepts_overwrite
+            {
                 let why = format!(
                     "the app's objects count on from the backup, so their puts can overwrite newer values of bucket \
                      `{bucket}` on the second site; correct their counters with `ringfort kv put`, or make sure that \
@@ -425,9 +433,13 @@ impl Deployments {
 
     /// Verifies and test-loads a package. Returns it with its plan and the steps that create its
     /// resources.
-    async fn prepare(&self, bytes: Bytes) -> Result<(Arc<Package>, Plan, Vec<Step>), NodeError> {
+    async fn prepare(
+        &self,
+        bytes: Bytes,
+    ) -> Result<(Arc<Package>, Plan, Vec<SetupStep>), NodeError> {
         let package = self.host.packages.open(bytes).await?;
         let manifest = &package.manifest;
+
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.check_app_name(&manifest.name)?;
@@ -438,9 +450,10 @@ impl Deployments {
         }
 
         let previous = self.active_package(&state).await;
-        let known = previous.as_ref().ok().and_then(Option::as_deref);
+        let previous_package = previous.as_ref().ok().and_then(Option::as_deref);
         let rolled_back = match state.sections.rolled_back_package {
-            // Without it, its values count as the site's own, and the plan names each.
+            // If that package is unreadable, its values count as the site's own, and the plan lists
+            // each of them.
             Some(id) => self.stored_package(id).await.ok(),
             None => None,
         };
@@ -448,27 +461,29 @@ impl Deployments {
             steps, mut notes, ..
         } = Setup::plan(
             &package,
-            rolled_back.as_deref().or(known),
+            rolled_back.as_deref().or(previous_package),
             &state,
             self.cluster.time_ms(),
         )
         .map_err(unsuitable_error)?;
-        steps
-            .iter()
-            .try_for_each(|step| self.check_allowed_targets(manifest, &step.command))
-            .map_err(unsuitable_error)?;
+
+        for step in &steps {
+            self.check_allowed_targets(manifest, &step.command)
+                .map_err(unsuitable_error)?;
+        }
         host::try_loading(&package)
             .await
             .map_err(unsuitable_error)?;
 
-        if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
+        if package.source.is_none() && previous_package.is_some_and(|old| old.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
         if manifest.leaves_staff_paths_open() {
             notes
                 .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
         }
-        if let Some(opened) = known.and_then(|known| opened_path(manifest, &known.manifest)) {
+        if let Some(opened) = previous_package.and_then(|old| opened_path(manifest, &old.manifest))
+        {
             notes.push(format!(
                 "this version is not rolled back by itself, because a rollback {opened}"
             ));
@@ -498,8 +513,8 @@ impl Deployments {
             );
         }
 
-        let raises_format =
-            known.is_some_and(|known| report_class_changes(&known.manifest, manifest, &mut notes));
+        let raises_format = previous_package
+            .is_some_and(|old| report_class_changes(&old.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
             name: manifest.name.clone(),
@@ -511,7 +526,7 @@ impl Deployments {
                 .map(|step| step.description.clone())
                 .chain(describe_activation(&package, &state))
                 .collect(),
-            new_rights: new_rights(known, &package),
+            new_rights: new_rights(previous_package, &package),
             notes,
         };
         Ok((package, plan, steps))
@@ -523,10 +538,8 @@ impl Deployments {
         let Some(current) = state.sections.app.current() else {
             return Ok(None);
         };
-        if let Some(running) = self
-            .host
-            .package()
-            .filter(|running| running.id == current.package)
+        if let Some(running) = self.host.package()
+            && running.id == current.package
         {
             return Ok(Some(running));
         }
@@ -685,8 +698,8 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
 fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
     let mut rights = rights_of(package);
     if let Some(active) = active {
-        let known = rights_of(active);
-        rights.retain(|right| !known.contains(right));
+        let existing = rights_of(active);
+        rights.retain(|right| !existing.contains(right));
 
         let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
         rights.extend(
@@ -717,11 +730,9 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
                 .iter()
                 .map(|path| format!("serve `{path}` to anybody, without a sign-in")),
         );
-        rights.extend(
-            web.content_security_policy
-                .iter()
-                .map(|_| format!("give its pages the policy `{}`", web.policy())),
-        );
+        if web.content_security_policy.is_some() {
+            rights.insert(format!("give its pages the policy `{}`", web.policy()));
+        }
     }
     if package.source.is_none() {
         return rights;

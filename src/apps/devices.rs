@@ -27,9 +27,9 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
 pub const PAGE_SIZE_MAX: usize = FOUND_MAX;
-/// A search that has not filled its page by then returns what it has, and where to continue.
-/// Reading the objects of a page has the same limit.
-const PAGE_TIME: Duration = Duration::from_secs(3);
+/// A search that has not filled its page within this time returns what it has found, and where to
+/// continue. Reading the objects of a page has the same limit.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 const CONCURRENT_READS: usize = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -46,11 +46,11 @@ pub enum Filter {
 #[derive(Debug, Clone, Default)]
 pub struct DeviceQuery {
     pub fleet: Option<String>,
-    /// A part of the id.
+    /// The text that a device's id must contain, in any letter case.
     pub text: String,
     pub filter: Filter,
-    /// How long a device is active after a request, if that is not the default. It is never
-    /// shorter.
+    /// How long a device counts as active after a request. `None` means the default, and a value is
+    /// never shorter than the default.
     pub active_s: Option<u32>,
     pub after: String,
     pub limit: usize,
@@ -134,6 +134,7 @@ impl Devices {
         if let Some(fleet) = &query.fleet {
             self.control.state().fleet(fleet)?;
         }
+
         let (list, counts) = tokio::join!(
             self.search(query),
             self.last_seen
@@ -147,13 +148,15 @@ impl Devices {
 
     /// Adds the alarms and the presence to each row, or the reason why they are unknown.
     pub async fn complete(&self, rows: &mut [DeviceRow]) {
-        let deadline = (time::mono() + PAGE_TIME).into();
+        let deadline = (time::mono() + PAGE_TIMEOUT).into();
         for rows in rows.chunks_mut(CONCURRENT_READS) {
             join_all(rows.iter_mut().map(|row| async move {
                 let read = tokio::time::timeout_at(deadline, self.add_details(row)).await;
-                row.error = read.map_or(Some("the read timed out".to_owned()), |it| {
-                    it.err().map(|it| it.to_string())
-                });
+                row.error = match read {
+                    Ok(Ok(())) => None,
+                    Ok(Err(error)) => Some(error.to_string()),
+                    Err(_elapsed) => Some("the read timed out".to_owned()),
+                };
             }))
             .await;
         }
@@ -162,25 +165,19 @@ impl Devices {
     /// One device without its alarms and presence, and the machines that did not respond.
     pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
         let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
-        (
-            self.row(
-                id,
-                Some(fleet),
-                contacts.get(id).and_then(|it| it.get(fleet)).copied(),
-                ACTIVE_S,
-            ),
-            unanswered,
-        )
+        let contact = contacts.get(id).and_then(|it| it.get(fleet)).copied();
+        (self.row(id, Some(fleet), contact, ACTIVE_S), unanswered)
     }
 
-    /// Removes a device from the list, until its next request. Its data, its token and a block
-    /// stay.
+    /// Removes a device from the list until its next request. Its data and its token are kept, and
+    /// a blocked device stays blocked.
     pub async fn forget(&self, caller: &Caller, fleet: &str, id: &str) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
         self.control.state().fleet(fleet)?;
+
         let (row, unanswered) = self.get(fleet, id).await;
         // A machine that is down would list the device again when it returns.
-        require_all(&unanswered)?;
+        require_all_responses(&unanswered)?;
         if row.last_contact.is_none() {
             return Err(NodeError::NotFound {
                 what: "listed device",
@@ -193,7 +190,7 @@ impl Devices {
             private(id)
         );
         self.control.require_level(caller, Level::FOUR).await?;
-        require_all(&self.last_seen.forget(fleet, id).await?)?;
+        require_all_responses(&self.last_seen.forget(fleet, id).await?)?;
 
         self.control
             .record_audit(
@@ -245,7 +242,7 @@ impl Devices {
             if ids.len() < FOUND_MAX {
                 return Ok(list);
             }
-            if began.elapsed() >= PAGE_TIME {
+            if began.elapsed() >= PAGE_TIMEOUT {
                 return Ok(DeviceList {
                     next: Some(search.after),
                     ..list
@@ -254,14 +251,15 @@ impl Devices {
         }
     }
 
-    /// The next ids that may match, in order. Fewer than [`FOUND_MAX`] are the last ones.
+    /// Returns the next ids that may match, in order. A result with fewer than [`FOUND_MAX`] ids is
+    /// the last one.
     async fn candidates(
         &self,
         filter: Filter,
         search: &DeviceSearch,
         list: &mut DeviceList,
     ) -> Result<Vec<String>, NodeError> {
-        let first_of = |ids: &BTreeSet<String>| -> Vec<String> {
+        let next_ids_in = |ids: &BTreeSet<String>| -> Vec<String> {
             let later =
                 ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
             later
@@ -275,18 +273,15 @@ impl Devices {
             Filter::Alarm => {
                 let ids;
                 (ids, list.is_truncated) = self.objects.alarmed_ids().await?;
-                Ok(first_of(&ids))
+                Ok(next_ids_in(&ids))
             }
             Filter::Blocked => {
                 let state = self.control.state();
-                Ok(first_of(
-                    &state
-                        .sections
-                        .fleets
-                        .values()
-                        .flat_map(|fleet| first_of(&fleet.blocked))
-                        .collect(),
-                ))
+                let fleets = state.sections.fleets.values();
+                let blocked = fleets
+                    .flat_map(|fleet| next_ids_in(&fleet.blocked))
+                    .collect();
+                Ok(next_ids_in(&blocked))
             }
             Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
                 let (ids, unanswered) = self.last_seen.find(search).await?;
@@ -353,7 +348,7 @@ impl Devices {
             {
                 "quiet"
             }
-            // It was unblocked since, and has not come back yet.
+            // The device was unblocked after this contact, and has not sent a request since.
             Some(Contact {
                 refusal: Some(Refusal::Blocked),
                 ..
@@ -382,13 +377,13 @@ impl Devices {
                 .extend(self.objects.stored_row(&class, &row.id).await?.alarms);
         }
 
-        let Some(fleet) = row
-            .fleet
-            .as_ref()
-            .filter(|_| matches!(row.state.as_str(), "active" | "quiet"))
-        else {
+        let Some(fleet) = &row.fleet else {
             return Ok(());
         };
+        if !matches!(row.state.as_str(), "active" | "quiet") {
+            return Ok(());
+        }
+
         let definition = self.control.state().fleet(fleet)?.definition.clone();
         let buckets = self.presence.bucket_names();
         for pattern in &definition.write {
@@ -409,11 +404,11 @@ impl Devices {
     }
 }
 
-fn require_all(unanswered: &[Unanswered]) -> Result<(), NodeError> {
-    let Some(silent) = unanswered.first() else {
+fn require_all_responses(unanswered: &[Unanswered]) -> Result<(), NodeError> {
+    let Some(missing) = unanswered.first() else {
         return Ok(());
     };
-    let machine = format!("machine `{}`", silent.machine);
+    let machine = format!("machine `{}`", missing.machine);
     Err(NodeError::PeerUnavailable {
         machine,
         why: "it may list the device too; it must be up and have free disk space",
@@ -422,10 +417,10 @@ fn require_all(unanswered: &[Unanswered]) -> Result<(), NodeError> {
 
 impl DeviceList {
     fn add_unanswered(&mut self, mut machines: Vec<Unanswered>) {
-        machines.retain(|it| {
+        machines.retain(|added| {
             self.unanswered
                 .iter()
-                .all(|known| known.machine != it.machine)
+                .all(|known| known.machine != added.machine)
         });
         self.unanswered.extend(machines);
     }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use crate::log::Entry;
+use crate::log::LogEntry;
 use crate::package::Package;
 use crate::source::Frame;
 use ringfort_engine::wire::{
@@ -46,7 +46,7 @@ pub struct RedactedFailure {
 /// A failure that has a crash report, or is about to get one.
 #[derive(Debug, Default)]
 pub(crate) struct ReportedFailure {
-    /// Redacted. It is empty until the report is made.
+    /// The redacted reason. It is empty until the crash report is made.
     pub(crate) reason: String,
     pub(crate) repeats: RepeatCounter,
 }
@@ -60,7 +60,7 @@ impl ReportedFailure {
 impl Failure {
     /// A key for grouping failures of the same kind at the same source location. It omits the error
     /// message, which varies with the data. A thrown value without a stack has only its redacted
-    /// text to tell it from others.
+    /// text to distinguish it from others.
     pub(crate) fn grouping_key(&self, package: &Package) -> String {
         let Self::Call(cause, thrown) = self else {
             return self.describe(|_| String::new());
@@ -91,11 +91,13 @@ impl Failure {
                     .collect()
             }
         };
+
         let locations: String = [thrown]
             .into_iter()
             .chain(thrown.causes.first())
             .map(origin)
             .collect();
+
         // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after
         // the method has returned. Such a stack has no app frames, so compare the prelude's frames.
         let prelude_frames = thrown
@@ -172,11 +174,11 @@ impl Failure {
     }
 
     pub(crate) fn full_text(&self, package: &Package) -> String {
-        let error = |it: &ThrownError| {
-            if it.class.is_empty() {
-                it.message.clone()
+        let error = |thrown: &ThrownError| {
+            if thrown.class.is_empty() {
+                thrown.message.clone()
             } else {
-                format!("{}: {}{}", it.class, it.message, advice_for(it))
+                format!("{}: {}{}", thrown.class, thrown.message, advice_for(thrown))
             }
         };
 
@@ -189,11 +191,11 @@ impl Failure {
                 cause.stack
             );
         }
-        package
-            .source
-            .as_ref()
-            .map(|source| source.map_stack_traces(text.trim_end()))
-            .unwrap_or(text)
+
+        match &package.source {
+            Some(source) => source.map_stack_traces(text.trim_end()),
+            None => text,
+        }
     }
 
     /// The error and its innermost source location. The text is not redacted, so it is only for
@@ -214,7 +216,7 @@ impl Failure {
 
     /// Redacts the failure and the log for a crash report. This searches the app's whole code for
     /// each string, so call it on a blocking thread.
-    pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> RedactedFailure {
+    pub(crate) fn redacted(&self, package: &Package, log: &[LogEntry]) -> RedactedFailure {
         let source = package.source.as_ref();
         let backtrace = source
             .map(|source| source.redacted_frames(self.stack()))
@@ -236,20 +238,18 @@ impl Failure {
             "app {} {}: {what}{location}",
             package.manifest.name, package.manifest.version
         );
-        for (cause, source) in self
-            .causes()
-            .iter()
-            .filter_map(|cause| Some((cause, source?)))
-        {
-            let location = source
-                .redacted_frames(&cause.stack)
-                .first()
-                .map(|frame| format!(", at {frame}"));
-            reason += &format!(
-                "; caused by {}{}",
-                source.redacted_error(cause),
-                location.unwrap_or_default()
-            );
+        if let Some(source) = source {
+            for cause in self.causes() {
+                let location = source
+                    .redacted_frames(&cause.stack)
+                    .first()
+                    .map(|frame| format!(", at {frame}"));
+                reason += &format!(
+                    "; caused by {}{}",
+                    source.redacted_error(cause),
+                    location.unwrap_or_default()
+                );
+            }
         }
 
         let log = log.iter().map(|entry| entry.redacted(source)).collect();

@@ -14,7 +14,7 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
+use crate::call::{Call, CallError, CallOutcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
 use crate::failure::{Failure, NativeStack, RedactedFailure, ReportedFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
@@ -24,7 +24,7 @@ use crate::servers::Servers;
 use crate::store::PackageStore;
 use crate::version::process::Process;
 use crate::version::shared::{HostServices, UnreportedFailure};
-use crate::version::{CRASH_REPORTS_MAX, QUEUE_CALLS_MAX, Queues, Tallies, Version};
+use crate::version::{CRASH_REPORTS_MAX, CallSenders, QUEUE_CALLS_MAX, Tallies, Version};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
@@ -69,11 +69,11 @@ pub(crate) struct RunningApp {
     /// The app revision in the control state that this node last switched to, or tried to.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
-    calls: Arc<Queues>,
+    calls: Arc<CallSenders>,
     pub(crate) pages: Option<Arc<Pages>>,
     /// The call and failure counts of the previous version, as the baseline for an automatic
     /// rollback.
-    before: Tallies,
+    previous_tallies: Tallies,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
     pub(crate) last_period: Tally,
     /// Why the active version failed to start, and the time of that attempt.
@@ -103,7 +103,7 @@ impl RunningApp {
         &self,
         work: Work,
         sender: Option<u64>,
-    ) -> Result<impl Future<Output = Outcome> + use<>, CallError> {
+    ) -> Result<impl Future<Output = CallOutcome> + use<>, CallError> {
         let queue = work.queue(sender, &self.calls).ok_or(CallError::NoApp)?;
         let (reply, replied) = oneshot::channel();
         queue
@@ -146,14 +146,15 @@ impl RunningApp {
 
         // Console sessions are refused, because any page that an admin opens could otherwise call
         // the app.
-        let is_program =
-            || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
-        if !caller.device.as_ref().map_or_else(is_program, |device| {
-            manifest.fleets.contains_key(&device.fleet)
-        }) {
+        let is_admitted = match &caller.device {
+            Some(device) => manifest.fleets.contains_key(&device.fleet),
+            None => caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session,
+        };
+        if !is_admitted {
             let why = "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
             return Err(NodeError::Forbidden(why.to_owned()).into());
         }
+
         if caller.device.is_some()
             && manifest
                 .web
@@ -172,7 +173,7 @@ impl Host {
         let (failures, unreported) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
-        let secrets = runtime.control.clone();
+        let control_for_secrets = runtime.control.clone();
         Self {
             addresses: runtime.addresses.clone(),
             cluster: runtime.cluster.clone(),
@@ -181,7 +182,9 @@ impl Host {
             shared: Arc::new(HostServices {
                 time_ms: Box::new(move || cluster.time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
-                secrets: Box::new(move || Arc::clone(secrets.state().sections.app_secrets.arc())),
+                secrets: Box::new(move || {
+                    Arc::clone(control_for_secrets.state().sections.app_secrets.arc())
+                }),
                 servers: Some(servers),
                 outcomes: runtime.outcomes.clone(),
                 failures,
@@ -235,10 +238,11 @@ impl Host {
         Ok(())
     }
 
-    /// Waits until this node has switched to `revision` or failed to, but no longer than `within`.
-    pub(crate) async fn wait_for_revision(&self, revision: u64, within: Duration) {
+    /// Waits until this node has switched to `revision` or failed to, but no longer than
+    /// `time_limit`.
+    pub(crate) async fn wait_for_revision(&self, revision: u64, time_limit: Duration) {
         let _too_late = timeout(
-            within,
+            time_limit,
             self.current
                 .subscribe()
                 .wait_for(|current| current.revision >= revision),
@@ -258,10 +262,10 @@ impl Host {
         claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
         let web = head.extensions.get::<WebCaller>();
-        let identity = web.map_or_else(
-            || claims.to_owned(),
-            |web| serde_json::json!(web).to_string(),
-        );
+        let identity = match web {
+            Some(web) => serde_json::json!(web).to_string(),
+            None => claims.to_owned(),
+        };
         let (role, pool) = match web {
             Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
             Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.permits),
@@ -273,14 +277,18 @@ impl Host {
             .as_ref()
             .map(|share| share.take(Pool::AppCalls, 1))
             .transpose()?;
-        let permits = u32::try_from(
-            (url.len() + headers.len() + identity.len() + body.len()).div_ceil(BYTES_PER_PERMIT),
-        )
-        .unwrap_or(u32::MAX);
+        let request_bytes = url.len() + headers.len() + identity.len() + body.len();
+        let permits = u32::try_from(request_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
         let permits = Arc::clone(pool)
             .try_acquire_many_owned(permits)
             .map_err(|_full| CallError::Busy)?;
 
+        // Below format level 4, a retry may reach a release that gives all tokens the same
+        // idempotency keys.
+        let token = match caller.token_identity() {
+            Some(token) if self.control.state().level() >= Level::FOUR => Some(token),
+            _ => None,
+        };
         let work = Work::Fetch {
             method: head.method.clone(),
             url,
@@ -290,11 +298,7 @@ impl Host {
             identity,
             role,
             share: caller.share.clone(),
-            // Below format level 4, a retry may reach a release that gives all tokens the same
-            // idempotency keys.
-            token: caller
-                .token_identity()
-                .filter(|_| self.control.state().level() >= Level::FOUR),
+            token,
             _permits: (permits, device_permit),
         };
 
@@ -311,7 +315,7 @@ impl Host {
         })
     }
 
-    /// The next failure that needs a crash report. `None` when the node stops.
+    /// Waits for the next failure that needs a crash report. Returns `None` when the node stops.
     pub async fn next_failure(&self) -> Option<(RedactedFailure, Option<NativeStack>)> {
         let (version, failure, log) = tokio::select! {
             () = self.closing.begun() => return None,
@@ -319,16 +323,16 @@ impl Host {
         };
 
         let describe = move || {
-            let public = failure.redacted(&version.package, &log);
+            let redacted = failure.redacted(&version.package, &log);
 
             let key = failure.grouping_key(&version.package);
-            let mut record = version.record.lock();
-            let reported = record.failures.entry(key).or_default();
-            reported.reason.clone_from(&public.reason);
+            let mut stats = version.stats.lock();
+            let reported = stats.failures.entry(key).or_default();
+            reported.reason.clone_from(&redacted.reason);
             Ok((
                 RedactedFailure {
                     repeats: reported.repeats.clone(),
-                    ..public
+                    ..redacted
                 },
                 failure.into_native_stack(),
             ))
@@ -352,15 +356,17 @@ impl Host {
     }
 
     async fn follow_deployments(&self) {
-        let mut moved = self.control.watch_index();
+        let mut state_changes = self.control.watch_index();
         let mut settings = self.packages.configuration.watch();
         loop {
             let state = self.control.state();
             let RunningApp {
                 revision, problem, ..
             } = self.current.borrow().clone();
-            let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_RETRY_DELAY);
-            if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets()
+            let is_retry_due =
+                problem.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
+            if (revision != state.sections.app.revision || is_retry_due)
+                && !state.awaits_first_buckets()
             {
                 self.switch_to(&state.sections.app).await;
                 self.publish_engine_health();
@@ -383,7 +389,7 @@ impl Host {
 
             let has_problem = self.current.borrow().problem.is_some();
             tokio::select! {
-                _ = moved.changed() => {}
+                _ = state_changes.changed() => {}
                 Ok(()) = settings.changed() => self.check_trust().await,
                 () = tokio::time::sleep(LOAD_RETRY_DELAY), if has_problem => {}
             }
@@ -395,7 +401,7 @@ impl Host {
         let lacks_process = current
             .version
             .as_ref()
-            .is_some_and(|it| !it.record.lock().failing_starts.is_empty());
+            .is_some_and(|it| !it.stats.lock().failing_starts.is_empty());
         self.cluster.set_impaired(
             Impairment::Engine,
             current.problem.is_some() || lacks_process,
@@ -414,6 +420,7 @@ impl Host {
             .await
             .err()
             .map(without_outcome);
+
         // Notify only on a real change, because queue workers treat every notification as a new
         // version.
         self.current.send_if_modified(|current| {
@@ -423,16 +430,17 @@ impl Host {
 
     async fn switch_to(&self, app: &App) {
         let revision = app.revision;
-        let Some(wanted) = app.current() else {
+        let Some(active) = app.current() else {
             self.shared.alarms.lock().clear();
-            return drop(self.current.send_replace(RunningApp {
+            self.current.send_replace(RunningApp {
                 revision,
                 ..RunningApp::default()
-            }));
+            });
+            return;
         };
 
         let started = async {
-            let (version, calls) = self.start(wanted.package).await?;
+            let (version, calls) = self.start(active.package).await?;
             let pages = self
                 .load_pages(&version.package, app)
                 .await
@@ -440,20 +448,21 @@ impl Host {
             Ok::<_, String>((version, calls, pages))
         }
         .await;
+
         self.current.send_modify(|current| match started {
             Ok((version, calls, pages)) => {
-                tracing::info!(app = wanted.name, version = wanted.version, "the app runs");
-                let before = current
+                tracing::info!(app = active.name, version = active.version, "the app runs");
+                let previous_tallies = current
                     .version
                     .as_ref()
-                    .map(|old| old.record.lock().total)
+                    .map(|old| old.stats.lock().total)
                     .unwrap_or_default();
                 *current = RunningApp {
                     revision,
                     version: Some(version),
                     calls,
                     pages,
-                    before,
+                    previous_tallies,
                     ..RunningApp::default()
                 };
             }
@@ -464,8 +473,8 @@ impl Host {
                     .is_none_or(|(known, _)| *known != why)
                 {
                     tracing::warn!(
-                        app = wanted.name,
-                        version = wanted.version,
+                        app = active.name,
+                        version = active.version,
                         why,
                         "the app cannot be started"
                     );
@@ -474,10 +483,11 @@ impl Host {
                 current.problem = Some((why, time::mono()));
             }
         });
+
         self.packages.prune_cache().await;
     }
 
-    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<Queues>), String> {
+    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<CallSenders>), String> {
         let version = Version::new(
             self.packages
                 .open_stored(id)
@@ -502,16 +512,15 @@ impl Host {
         };
 
         // After a rollback, only this node's memory knows the version that it has replaced.
-        let before = self.current.borrow().pages.clone();
-        let known = before
+        let running_pages = self.current.borrow().pages.clone();
+        let loaded = running_pages
             .iter()
             .flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
-        let mut earlier = Vec::from_iter(known.filter(|it| it.package != package.id).cloned());
+        let mut earlier = Vec::from_iter(loaded.filter(|it| it.package != package.id).cloned());
         earlier.truncate(EARLIER_VERSIONS_MAX);
 
-        if let Some(previous) = app
-            .previous()
-            .filter(|it| earlier.iter().all(|known| known.package != it.package))
+        if let Some(previous) = app.previous()
+            && earlier.iter().all(|it| it.package != previous.package)
         {
             match timeout(
                 PREVIOUS_PACKAGE_TIMEOUT,
@@ -548,7 +557,7 @@ impl Host {
                     let recent = current
                         .version
                         .as_ref()
-                        .map(|it| std::mem::take(&mut it.record.lock().recent));
+                        .map(|it| std::mem::take(&mut it.stats.lock().recent));
                     current.last_period = recent.unwrap_or_default();
                 });
             }
@@ -571,7 +580,7 @@ impl Host {
         let RunningApp {
             revision,
             version: Some(version),
-            before,
+            previous_tallies,
             problem: None,
             ..
         } = self.current.borrow().clone()
@@ -579,31 +588,31 @@ impl Host {
             return Ok(());
         };
 
-        let mut tallies = version.record.lock().total;
+        let mut tallies = version.stats.lock().total;
         let verdict = |tallies: &Tallies| {
             tallies
                 .iter()
-                .zip(&before)
+                .zip(&previous_tallies)
                 .find_map(|(now, before)| now.failure_reason(before))
         };
         if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
             return Ok(());
         }
 
+        // One faulty device must not cause a rollback, so add the senders that the peers have seen.
         if tallies.iter().any(Tally::blames_one_device) {
             if state.current_app()?.at_ms.abs_diff(at_ms) < SINGLE_DEVICE_ROLLBACK_DELAY_MS {
                 return Ok(());
             }
             let request = DiagnosisQuery::App(AppRequest::Tally { revision });
-            let (all, _) = self
+            let (responses, _) = self
                 .cluster
                 .ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() })
                 .await;
-            for others in &all {
-                tallies
-                    .iter_mut()
-                    .zip(others)
-                    .for_each(|(own, other)| own.add_senders_of(other));
+            for peer_tallies in &responses {
+                for (tally, peer_tally) in tallies.iter_mut().zip(peer_tallies) {
+                    tally.add_senders_of(peer_tally);
+                }
             }
         }
         let Some(verdict) = verdict(&tallies) else {
@@ -619,20 +628,21 @@ impl Host {
             return Ok(());
         }
 
-        let commonest = version
-            .record
+        let most_frequent = version
+            .stats
             .lock()
             .failures
             .values()
             .map(ReportedFailure::count_and_reason)
             .max();
-        let (_, commonest) = commonest.unwrap_or_default();
-        let main_cause = commonest.split_once(": ").map(|(_, what)| {
+        let (_, most_frequent) = most_frequent.unwrap_or_default();
+        let main_cause = most_frequent.split_once(": ").map(|(_, what)| {
             format!(
                 "; most often {}",
                 ringfort_engine::wire::truncate(what, 300)
             )
         });
+
         let from = &state.current_app()?.version;
         let to = &state.previous_app()?.version;
         let why = format!(
@@ -674,11 +684,11 @@ impl Host {
     }
 
     async fn publish_alarms(&self) -> Result<(), NodeError> {
-        let unshared = self.unpublished_alarms(&self.control.state().sections.app);
-        if !unshared.is_empty() {
+        let unpublished = self.unpublished_alarms(&self.control.state().sections.app);
+        if !unpublished.is_empty() {
             self.control
                 .group
-                .propose(Command::App(AppCommand::SetAlarms(unshared)))
+                .propose(Command::App(AppCommand::SetAlarms(unpublished)))
                 .await?;
         }
         Ok(())

@@ -10,7 +10,7 @@ use crate::call::{CallError, Role, Work};
 use crate::host::Host;
 use crate::package::Package;
 use crate::source::WITHHELD;
-use ringfort_features::app_jobs::{AppJobs, AppJob, JobError};
+use ringfort_features::app_jobs::{AppJob, AppJobs, JobError};
 use ringfort_proto::app::export_of;
 use ringfort_runtime::worker;
 
@@ -40,13 +40,8 @@ impl AppJobs for Host {
         Box::pin(async move {
             self.wait_until_running().await?;
             let current = self.current.borrow().clone();
-            let package = Arc::clone(
-                &current
-                    .version
-                    .as_ref()
-                    .ok_or(CallError::NotRunning)?
-                    .package,
-            );
+            let version = current.version.as_ref().ok_or(CallError::NotRunning)?;
+            let package = Arc::clone(&version.package);
 
             let is_task = job.lease.is_some();
             let export = export_for(&package, &job)
@@ -60,6 +55,7 @@ impl AppJobs for Host {
             } else {
                 Role::Consumers
             };
+
             let outcome = current.enqueue(
                 Work::Job {
                     role,

@@ -57,6 +57,7 @@ pub fn fuzz_engine_output(text: &str) {
             source.redacted_error(&thrown),
         );
     }
+
     let content = || Content {
         headers: rest,
         body: &[],

@@ -22,7 +22,7 @@ const REPORTED_LINES_MAX: usize = 30;
 const ARGUMENTS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
-pub(crate) struct Entry {
+pub(crate) struct LogEntry {
     number: u64,
     at: WallTime,
     version: String,
@@ -53,7 +53,7 @@ pub struct LogView {
 
 /// One node's lines after a cursor, and the sequence number of its last line.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Page {
+pub(crate) struct LogPage {
     node: u64,
     last: u64,
     lines: Vec<Line>,
@@ -70,15 +70,15 @@ pub fn parse_cursor(text: &str) -> Option<Cursor> {
 }
 
 #[derive(Default)]
-pub(crate) struct Log(Mutex<Lines>);
+pub(crate) struct Log(Mutex<LogBuffer>);
 
 #[derive(Default)]
-struct Lines {
-    entries: VecDeque<Entry>,
+struct LogBuffer {
+    entries: VecDeque<LogEntry>,
     bytes: usize,
 }
 
-impl Entry {
+impl LogEntry {
     fn bytes(&self) -> usize {
         self.parts.iter().map(String::len).sum()
     }
@@ -117,7 +117,7 @@ impl Log {
             .entries
             .back()
             .map_or(at.as_millis() * 1000, |last| last.number + 1);
-        let entry = Entry {
+        let entry = LogEntry {
             number,
             at,
             version: version.to_owned(),
@@ -132,7 +132,7 @@ impl Log {
         }
     }
 
-    pub(crate) fn recent_entries(&self) -> Vec<Entry> {
+    pub(crate) fn recent_entries(&self) -> Vec<LogEntry> {
         let entries = &self.0.lock().entries;
         entries
             .iter()
@@ -141,9 +141,9 @@ impl Log {
             .collect()
     }
 
-    pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> Page {
+    pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> LogPage {
         let entries = &self.0.lock().entries;
-        let line = |entry: &Entry| Line {
+        let line = |entry: &LogEntry| Line {
             at: entry.at.rfc3339(),
             machine: machine.to_owned(),
             version: entry.version.clone(),
@@ -153,7 +153,7 @@ impl Log {
         let new = entries
             .iter()
             .filter(|entry| Some(&entry.number) > after.get(&node));
-        Page {
+        LogPage {
             node,
             last: entries.back().map_or(0, |last| last.number),
             lines: new.map(line).collect(),
@@ -162,10 +162,16 @@ impl Log {
 }
 
 impl LogView {
-    pub(crate) fn merge(mut cursor: Cursor, pages: Vec<Page>, unanswered: Vec<Unanswered>) -> Self {
+    pub(crate) fn merge(
+        mut cursor: Cursor,
+        pages: Vec<LogPage>,
+        unanswered: Vec<Unanswered>,
+    ) -> Self {
         cursor.extend(pages.iter().map(|page| (page.node, page.last)));
+
         let mut lines: Vec<_> = pages.into_iter().flat_map(|page| page.lines).collect();
         sort::by(&mut lines, |one, other| one.at.cmp(&other.at));
+
         let next: Vec<_> = cursor
             .iter()
             .map(|(node, number)| format!("{node}.{number}"))

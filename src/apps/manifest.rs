@@ -121,7 +121,7 @@ pub(crate) struct Queue {
 /// The settings with which the app consumes a queue.
 pub(crate) struct WorkerSettings {
     pub(crate) export: String,
-    /// The most jobs that run concurrently on one machine.
+    /// The maximum number of jobs that run concurrently on one machine.
     pub(crate) at_once: usize,
     pub(crate) timeout_ms: u64,
 }
@@ -160,7 +160,7 @@ fn first_format() -> u32 {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct SiteValue {
-    /// A description, from which the admin knows what to set.
+    /// A description that explains to the admin what to set.
     pub(crate) about: String,
 }
 
@@ -185,11 +185,11 @@ impl Manifest {
         let text = decode_text(FILE_NAME, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
             let line = line_at(&text, error.span().map_or(0, |span| span.start));
-            let is_pasted = text
+            let has_pasted_characters = text
                 .lines()
                 .nth(line - 1)
                 .is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
-            let hint = if is_pasted {
+            let hint = if has_pasted_characters {
                 "; this line has a no-break space or typographic quotes"
             } else {
                 ""
@@ -197,7 +197,7 @@ impl Manifest {
             format!("{FILE_NAME}:{line}: {}{hint}", error.message())
         })?;
 
-        let read: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
+        let parsed: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
             .map_err(|error| {
                 let keys = error.path().iter().filter_map(|step| {
                     if let Segment::Map { key } = step {
@@ -209,13 +209,14 @@ impl Manifest {
                 error_with_location(&text, &keys.collect::<Vec<_>>(), error.inner())
             })?;
 
-        let mut manifest = Self { text, ..read };
+        let mut manifest = Self { text, ..parsed };
         manifest.body_bytes_max = manifest.body_limit()?;
         manifest.check_classes()?;
         manifest.add_buckets_of_classes();
         manifest.add_buckets_of_queues()?;
         manifest.check_web_and_secrets()?;
-        manifest.check().map(|()| manifest)
+        manifest.check()?;
+        Ok(manifest)
     }
 
     pub fn server_names(&self) -> impl Iterator<Item = &str> {
@@ -251,11 +252,9 @@ impl Manifest {
                 .iter()
                 .map(move |file| (&**file, ["fleets", name, "keys"]))
         });
-        keys.chain(
-            self.documents.iter().filter_map(|(name, it)| {
-                Some((it.first.as_deref()?, ["documents", name, "first"]))
-            }),
-        )
+        keys.chain(self.documents.iter().filter_map(|(name, document)| {
+            Some((document.first.as_deref()?, ["documents", name, "first"]))
+        }))
     }
 
     /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the
@@ -321,16 +320,19 @@ impl Manifest {
     /// reject a value permanently are excluded, because an undeliverable put would block the stored
     /// object.
     pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
-        self.buckets.get(bucket).is_some_and(|it| {
-            matches!(
-                it.kind,
-                None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)
-            )
-        }) && self.objects.values().all(|class| class.bucket != bucket)
-            && self
-                .sources
-                .values()
-                .all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
+        let Some(declared) = self.buckets.get(bucket) else {
+            return false;
+        };
+        let is_plain_kind = matches!(
+            declared.kind,
+            None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)
+        );
+        let holds_objects = self.objects.values().any(|class| class.bucket == bucket);
+        let is_mirror = self
+            .sources
+            .values()
+            .any(|source| source.bucket == bucket && source.mode == Some(Mode::Mirror));
+        is_plain_kind && !holds_objects && !is_mirror
     }
 
     /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
@@ -353,9 +355,10 @@ impl Manifest {
         {
             return Err(self.error_at(&["secrets", name], NAME_RULE));
         }
-        self.web
-            .iter()
-            .try_for_each(|web| web.check().map_err(|why| self.error_at(&["web"], why)))
+        if let Some(web) = &self.web {
+            web.check().map_err(|why| self.error_at(&["web"], why))?;
+        }
+        Ok(())
     }
 
     fn check_classes(&self) -> Result<(), String> {
@@ -371,7 +374,8 @@ impl Manifest {
                     .get(bucket)
                     .is_some_and(|all| all.contains_key(index))
             };
-            let mistakes = [
+
+            let violations = [
                 (number >= CLASSES_MAX, "an app has at most 16 classes"),
                 (
                     !is_export_name(name),
@@ -395,7 +399,7 @@ impl Manifest {
                 ),
                 (*format == 0, "format: the first is 1"),
             ];
-            if let Some((_, why)) = mistakes.iter().find(|(applies, _)| *applies) {
+            if let Some((_, why)) = violations.iter().find(|(applies, _)| *applies) {
                 return Err(self.error_at(&["objects", name], why));
             }
         }
@@ -430,7 +434,8 @@ impl Manifest {
                 .kind
                 .get_or_insert(Kind::Queue);
             workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
-            let mistakes = [
+
+            let violations = [
                 (check_bucket_name(name).is_err(), NAME_RULE),
                 (
                     kind != Kind::Queue,
@@ -461,7 +466,7 @@ impl Manifest {
                 ),
                 (queue.timeout_ms().is_none(), "timeout: give 1s to 24h"),
             ];
-            if let Some((_, why)) = mistakes.iter().find(|(applies, _)| *applies) {
+            if let Some((_, why)) = violations.iter().find(|(applies, _)| *applies) {
                 return Err(self.error_at(&["queues", name], why));
             }
         }
@@ -492,6 +497,7 @@ impl Manifest {
             "begin the file with a line such as name = \"metering\"",
         )?;
         self.require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
+
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self
                 .version
@@ -520,9 +526,9 @@ impl Manifest {
             )
         };
         let no_secret = "a package reaches every site, so it holds no secret; set it at the site";
-        self.indexes
-            .keys()
-            .try_for_each(|bucket| require_declared(bucket, &["indexes", bucket]))?;
+        for bucket in self.indexes.keys() {
+            require_declared(bucket, &["indexes", bucket])?;
+        }
         for (name, source) in &self.sources {
             self.require(
                 !source.bucket.is_empty(),
@@ -549,9 +555,9 @@ impl Manifest {
             )?;
         }
         for (name, sink) in &self.sinks {
-            sink.buckets
-                .iter()
-                .try_for_each(|bucket| require_declared(bucket, &["sinks", name, "buckets"]))?;
+            for bucket in &sink.buckets {
+                require_declared(bucket, &["sinks", name, "buckets"])?;
+            }
             self.require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
             self.require(
                 sink.authorization.is_none(),
@@ -560,13 +566,13 @@ impl Manifest {
             )?;
         }
 
-        self.documents.keys().try_for_each(|name| {
+        for name in self.documents.keys() {
             self.require(
                 check_bucket_name(name).is_ok(),
                 &["documents", name],
                 NAME_RULE,
-            )
-        })?;
+            )?;
+        }
         self.check_servers()?;
         self.check_alarms()
     }
@@ -577,13 +583,14 @@ impl Manifest {
             &["servers"],
             &format!("an app has at most {SERVERS_MAX}"),
         )?;
-        self.servers.keys().try_for_each(|name| {
+        for name in self.servers.keys() {
             self.require(
                 check_bucket_name(name).is_ok(),
                 &["servers", name],
                 NAME_RULE,
-            )
-        })
+            )?;
+        }
+        Ok(())
     }
 
     fn check_alarms(&self) -> Result<(), String> {
@@ -611,9 +618,9 @@ impl Manifest {
         Ok(())
     }
 
-    /// Fails with the message `why` for the entry at `path`, unless the rule `holds`.
-    fn require(&self, holds: bool, path: &[&str], why: &str) -> Result<(), String> {
-        if holds {
+    /// Fails with the message `why` for the entry at `path`, unless the rule is satisfied.
+    fn require(&self, is_satisfied: bool, path: &[&str], why: &str) -> Result<(), String> {
+        if is_satisfied {
             Ok(())
         } else {
             Err(self.error_at(path, why))
@@ -628,11 +635,10 @@ fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
     let document = Document::parse(text).ok();
     let mut item = document.as_ref().map(Document::as_item);
     let mut offset = 0;
-    for name in path.iter().copied().chain(
-        why.split([':', ' '])
-            .next()
-            .map(|field| field.trim_matches('`')),
-    ) {
+
+    let first_word = why.split([':', ' ']).next();
+    let field = first_word.map(|word| word.trim_matches('`'));
+    for name in path.iter().copied().chain(field) {
         let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
         else {
             break;
@@ -640,6 +646,7 @@ fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
         offset = key.span().map_or(offset, |span| span.start);
         item = Some(inner);
     }
+
     format!(
         "{FILE_NAME}:{}: {}: {why}",
         line_at(text, offset),

@@ -20,8 +20,8 @@ pub(crate) struct ServerFailure {
     pub(crate) outage: Option<String>,
 }
 
-/// The most headers in a message from the app. More would be slow to parse, and devices could not
-/// read them.
+/// The maximum number of headers in a message from the app. More would be slow to parse, and
+/// devices could not read them.
 const HEADERS_MAX: usize = 128;
 
 fn is_credential(name: &str) -> bool {
@@ -105,6 +105,7 @@ pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<
     } else {
         content.body
     };
+
     let mut response = Response::new(Bytes::copy_from_slice(body));
     *response.status_mut() = StatusCode::from_u16(status).ok()?;
     *response.headers_mut() = headers_from_engine(content.headers, false)?;

@@ -12,6 +12,7 @@ use ringfort_features::due::Finder;
 use ringfort_proto::app::call::ObjectCall;
 
 const FAILURES_MAX: usize = 1000;
+/// A timer that fires more than this long after its due time counts as late.
 const LATE_AFTER_MS: u64 = 2_000;
 
 #[derive(Default)]
@@ -62,7 +63,7 @@ impl ObjectStats {
         self.failures
             .lock()
             .iter()
-            .find(|it| it.0 == class && it.1 == id)
-            .map(|it| it.2.clone())
+            .find(|(failed_class, failed_id, _)| failed_class == class && failed_id == id)
+            .map(|(_, _, failure)| failure.clone())
     }
 }

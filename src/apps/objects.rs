@@ -77,6 +77,7 @@ const TURNS_MAX: usize = 256;
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
 /// How long an owner waits to switch to the app revision of the node that forwarded a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a visitor's call waits for a permit of `visitor_calls`.
 const VISITOR_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -93,8 +94,8 @@ pub struct Objects {
     queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
     permits: Semaphore,
     turns: Semaphore,
-    /// Visitors' calls that wait for an object or run. They leave most turns, and most of each
-    /// queue, to others.
+    /// Limits the visitors' calls that wait for an object or run, so that most turns and most of
+    /// each queue stay free for other callers.
     visitor_calls: Arc<Semaphore>,
     visitor_permits: Semaphore,
     inputs: Semaphore,
@@ -161,13 +162,13 @@ impl Objects {
         id: String,
         trigger: Trigger,
     ) -> Result<String, NodeError> {
-        let called = self.execute(caller, class, id, trigger, None).await?;
+        let output = self.execute(caller, class, id, trigger, None).await?;
         if let Some(share) = &caller.share
-            && called.put_bytes > 0
+            && output.put_bytes > 0
         {
-            share.overdraw_volume(called.put_bytes);
+            share.overdraw_volume(output.put_bytes);
         }
-        Ok(called.result)
+        Ok(output.result)
     }
 
     async fn execute(
@@ -225,22 +226,23 @@ impl Objects {
             sender,
             once_scope,
         });
-        let mut answer = self.route(&key, &call).await;
+        let mut response = self.route(&key, &call).await;
 
         // The object's undelivered puts may be waiting for this very job to free space in its
         // queue, so refusing the job could deadlock. Retry with the job attached, and on this node,
         // because a forwarded call cannot carry it.
-        if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
+        if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&response, job)
             && Box::pin(self.job_queues.may_block_puts(&job))
                 .await
                 .map_err(unavailable)?
         {
-            answer = self.run_here(key, call, Some(job)).await;
+            response = self.run_locally(key, call, Some(job)).await;
         }
-        Ok(answer?)
+        Ok(response?)
     }
 
-    /// `None` if the call's `once` key stands for any caller and argument.
+    /// Returns the scope that binds the call's `once` key to its caller and argument. `None` means
+    /// that the call has no such key, or that the key matches any caller and argument.
     fn once_scope(
         &self,
         caller: &Caller,
@@ -256,9 +258,9 @@ impl Objects {
             return None;
         };
         // Another try of a job may come from another worker, and with another time in its argument.
-        let is_of_job =
+        let identifies_job =
             job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
-        if is_of_job || self.control.state().level() < Level::FOUR {
+        if identifies_job || self.control.state().level() < Level::FOUR {
             return None;
         }
         Some(OnceScope::new(
@@ -276,35 +278,29 @@ impl Objects {
         id: String,
         trigger: Trigger,
     ) -> Result<String, NodeError> {
-        // With another argument, any key but the job's own reaches the object, which refuses it.
         let (once, argument) = match &trigger {
             Trigger::Call {
                 method,
                 once: Some(once),
                 argument,
             } => {
-                let of_key = argument
-                    .as_ref()
-                    .filter(|_| !once.contains(&run.job.id.to_string()));
-                (
-                    Some(
-                        [&class, &id, method, once]
-                            .into_iter()
-                            .chain(of_key)
-                            .cloned()
-                            .collect(),
-                    ),
-                    argument.clone(),
-                )
+                let mut key = vec![class.clone(), id.clone(), method.clone(), once.clone()];
+                // The argument is part of the key unless `once` contains the job's id. A reused key
+                // with another argument thus reaches the object, which refuses it.
+                if !once.contains(&run.job.id.to_string()) {
+                    key.extend(argument.clone());
+                }
+                (Some(key), argument.clone())
             }
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => (None, None),
         };
+
         let call = async {
-            let called = self
+            let output = self
                 .execute(caller, class, id, trigger, Some(run.job.clone()))
                 .await?;
-            run.add_written_bytes(called.put_bytes);
-            Ok(called.result)
+            run.add_written_bytes(output.put_bytes);
+            Ok(output.result)
         };
         run.call(once, argument.as_deref(), Box::pin(call)).await
     }
@@ -334,20 +330,19 @@ impl Objects {
 
     fn resolve(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
         let current = self.host.current.borrow().clone();
-        let package = Arc::clone(
-            &current
-                .version
-                .as_ref()
-                .ok_or(ObjectError::NotRunning)?
-                .package,
-        );
-        let missing = || {
+        let version = current.version.as_ref().ok_or(ObjectError::NotRunning)?;
+        let package = Arc::clone(&version.package);
+        let no_such_class = || {
             ObjectError::NotFound(format!(
                 "app.toml declares no class `{}`",
                 truncate(class, 64).escape_debug()
             ))
         };
-        let declared = package.manifest.objects.get(class).ok_or_else(missing)?;
+        let declared = package
+            .manifest
+            .objects
+            .get(class)
+            .ok_or_else(no_such_class)?;
 
         let view = self.control.view();
         view.check_open(&declared.bucket).map_err(unavailable)?;
@@ -355,14 +350,14 @@ impl Objects {
             .named(&declared.bucket)
             .ok()
             .filter(|bucket| bucket.definition.kind == Kind::Strong);
-        let gone = || {
+        let bucket_gone = || {
             unavailable(format!(
                 "the bucket `{}` is gone; restore it from a backup",
                 declared.bucket
             ))
         };
         let key = IndexKey::new(
-            bucket.ok_or_else(gone)?.id,
+            bucket.ok_or_else(bucket_gone)?.id,
             &Key::new(id.into()).map_err(unavailable)?,
         );
         Ok(ResolvedObject {
@@ -375,26 +370,26 @@ impl Objects {
     }
 
     async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
-        let me = self.cluster.who.node;
+        let own_node = self.cluster.who.node;
         let mut nodes = self.keys.strong().responsive_owners(key);
-        if !nodes.contains(&me) {
-            nodes.push(me);
+        if !nodes.contains(&own_node) {
+            nodes.push(own_node);
         }
 
         let package = self.host.package().map(|package| package.id);
         let mut refusal = ObjectError::NotRunning;
         for node in nodes {
-            let answer = if node == me {
-                self.run_here(key.clone(), Arc::clone(call), None).await
+            let response = if node == own_node {
+                self.run_locally(key.clone(), Arc::clone(call), None).await
             } else {
                 self.forward(node, call).await
             };
-            match answer {
+            match response {
                 Err(ObjectError::NotRunning) => {}
                 Err(ObjectError::Refused(Refusal::NewerFormat(_)))
                     if Box::pin(self.may_be_outdated(package)).await => {}
                 Err(ObjectError::DiskFull) => refusal = ObjectError::DiskFull,
-                answer => return answer,
+                response => return response,
             }
         }
         Err(refusal)
@@ -421,15 +416,16 @@ impl Objects {
             None => Request::Call(revision, Box::new(call.clone())),
         };
         let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
-        let mut answer =
+        let mut pending =
             self.cluster
                 .send_request(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
+
         loop {
-            match timeout(POLL_INTERVAL, &mut answer)
+            match timeout(POLL_INTERVAL, &mut pending)
                 .await
                 .map(|frame| frame.map(|frame| frame.response))
             {
-                Ok(Ok(Response::Called(answer))) => return *answer,
+                Ok(Ok(Response::Called(response))) => return *response,
                 Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => {
                     return Err(ObjectError::NotRunning);
                 }
@@ -454,12 +450,12 @@ impl Objects {
         let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
         let object = self.resolve(&call.class, &call.id).ok();
         let key = object
-            .filter(|it| {
-                is_ready && it.current.revision >= revision && it.current.problem.is_none()
+            .filter(|object| {
+                is_ready && object.current.revision >= revision && object.current.problem.is_none()
             })
-            .map(|it| it.key);
+            .map(|object| object.key);
         Response::Called(Box::new(match key {
-            Some(key) => self.run_here(key, Arc::new(call), None).await,
+            Some(key) => self.run_locally(key, Arc::new(call), None).await,
             None => Err(ObjectError::NotRunning),
         }))
     }
@@ -474,7 +470,7 @@ impl Objects {
 
     /// Runs a call on this node. The turn gets its own task, because it continues after it has sent
     /// the response.
-    async fn run_here(
+    async fn run_locally(
         self: &Arc<Self>,
         key: IndexKey,
         call: Arc<ObjectCall>,
@@ -509,6 +505,7 @@ impl Objects {
                 _ => drop(reply.send(Err(busy()))),
             }
 
+            // Remove the object's queue if the map holds the last reference to it.
             let mut queues = objects.queues.lock();
             drop(queue);
             if queues

@@ -10,13 +10,13 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 
-/// A server's restart raises no alarm.
-const ALARM_AFTER: Duration = Duration::from_secs(30);
-/// A waiting job runs at least every 30 s, but on any machine. Without a run here, the outage may
-/// be over.
-const ALARM_LASTS: Duration = Duration::from_secs(150);
+/// How long an outage must last to raise the alarm, so that a server's restart raises none.
+const ALARM_DELAY: Duration = Duration::from_secs(30);
+/// The alarm ends this long after the last failed request. A waiting job runs at least every 30 s,
+/// but on any machine, so without a run on this one the outage may be over.
+const ALARM_DURATION: Duration = Duration::from_secs(150);
 
-/// By server.
+/// The current outages, by server name.
 #[derive(Default)]
 pub(crate) struct Outages(Mutex<BTreeMap<String, Outage>>);
 
@@ -27,18 +27,19 @@ struct Outage {
 }
 
 impl Outages {
-    /// Records a request to a server. `outage` is `None` if the server took it.
-    pub(crate) fn record(&self, server: &str, outage: Option<&str>, is_of_job: bool) {
-        let mut all = self.0.lock();
+    /// Records the result of a request to a server. `outage` is `None` if the server accepted the
+    /// request, which ends its outage. Only a job's request starts or extends an outage.
+    pub(crate) fn record(&self, server: &str, outage: Option<&str>, is_from_job: bool) {
+        let mut outages = self.0.lock();
         match outage {
-            None => drop(all.remove(server)),
-            Some(why) if is_of_job => {
+            None => drop(outages.remove(server)),
+            Some(why) if is_from_job => {
                 let last = time::mono();
-                let first = all
+                let first = outages
                     .get(server)
-                    .filter(|known| known.last.elapsed() < ALARM_LASTS)
+                    .filter(|known| known.last.elapsed() < ALARM_DURATION)
                     .map_or(last, |it| it.first);
-                all.insert(
+                outages.insert(
                     server.to_owned(),
                     Outage {
                         first,
@@ -52,10 +53,10 @@ impl Outages {
     }
 
     pub(crate) fn finding(&self, me: Subject) -> Option<Finding> {
-        let all = self.0.lock();
-        let (server, outage) = all
-            .iter()
-            .find(|(_, it)| it.last - it.first >= ALARM_AFTER && it.last.elapsed() < ALARM_LASTS)?;
+        let outages = self.0.lock();
+        let (server, outage) = outages.iter().find(|(_, outage)| {
+            outage.last - outage.first >= ALARM_DELAY && outage.last.elapsed() < ALARM_DURATION
+        })?;
 
         let cause = format!("The app's jobs wait for {}.", outage.why);
         let to_do = "Check that server and its address. The jobs keep their order and their tries, and go on by themselves.";

@@ -83,8 +83,9 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 }
 
 impl Package {
-    /// Whether this version may be rolled back automatically. Only an admin may reopen a path,
-    /// which this version may have closed for its safety.
+    /// Whether this version may be rolled back to `previous` automatically. The rollback must not
+    /// reopen a path, because this version may have closed it for security; only an admin may do
+    /// that.
     pub(crate) fn can_fall_back_to(&self, previous: &Self) -> bool {
         previous.source.is_some() && opened_path(&self.manifest, &previous.manifest).is_none()
     }
@@ -92,9 +93,9 @@ impl Package {
     /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
     pub fn with_source_name(mut self, file: &str) -> Self {
-        self.source
-            .iter_mut()
-            .for_each(|source| file.clone_into(&mut source.name));
+        if let Some(source) = &mut self.source {
+            file.clone_into(&mut source.name);
+        }
         self
     }
 

@@ -17,17 +17,18 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::app::PackageId;
 
 const INDEX: &str = "index.html";
-/// The empty shell of pages whose `index.html` is prerendered.
+/// The empty shell of a single-page app whose `index.html` is prerendered.
 const SHELL: &str = "200.html";
-/// A smaller file fits into one packet anyway.
+/// Smaller files are not compressed, because they fit into one packet anyway.
 const GZIP_BYTES_MIN: usize = 1024;
-/// The earlier versions whose files stay in memory, because open tabs still request their scripts.
+/// The number of earlier versions whose files stay in memory, because open tabs still request their
+/// scripts.
 pub(crate) const EARLIER_VERSIONS_MAX: usize = 2;
 
 /// The pages of the running version.
 pub struct Pages {
     pub(crate) current: Arc<VersionFiles>,
-    /// The most recently used version comes first.
+    /// The files of earlier versions, with the most recently used version first.
     pub(crate) earlier: Vec<Arc<VersionFiles>>,
 }
 
@@ -98,7 +99,7 @@ impl Pages {
             };
         }
 
-        if let Some(page) = assets.get("/404.html").filter(|_| is_navigation) {
+        if is_navigation && let Some(page) = assets.get("/404.html") {
             return Lookup {
                 target: Target::NotFound(page),
                 is_public: is_public && page.is_public,
@@ -120,14 +121,11 @@ impl Pages {
                 .find_map(|version| version.assets.get(&*name))
                 .filter(|it| it.is_part_of_page())
         };
-        let target = found.map_or(
-            Target::Missing,
-            if is_navigation {
-                Target::Fallback
-            } else {
-                Target::File
-            },
-        );
+        let target = match found {
+            Some(asset) if is_navigation => Target::Fallback(asset),
+            Some(asset) => Target::File(asset),
+            None => Target::Missing,
+        };
         Lookup {
             target,
             is_public: is_public && found.is_none_or(|asset| asset.is_public),
@@ -206,7 +204,8 @@ fn content_type(path: &str, body: &[u8]) -> String {
     )
 }
 
-/// `None` if gzip saves less than a tenth.
+/// Compresses a file with gzip. Returns `None` for a small file, or if gzip saves less than a
+/// tenth.
 fn compress(body: &[u8]) -> io::Result<Option<Bytes>> {
     if body.len() < GZIP_BYTES_MIN {
         return Ok(None);

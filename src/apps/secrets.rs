@@ -16,10 +16,11 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
-/// Masking a shorter text would garble ordinary words.
+/// Shorter secrets are not masked, because that would garble ordinary words.
 const MASKED_BYTES_MIN: usize = 4;
+/// A truncated secret is masked if at least this many of its bytes remain.
 const MASKED_PREFIX_BYTES_MIN: usize = 8;
-/// The current values and the latest replaced ones.
+/// The maximum number of masked values, which are the current ones and the latest replaced ones.
 const MASKED_VALUES_MAX: usize = 256;
 const MASK: &str = "[secret]";
 const ELLIPSIS: &str = "…";
@@ -66,7 +67,8 @@ pub async fn set(
         .map(drop)
 }
 
-/// A secret without what editors and browsers add: carriage returns, and white space at both ends.
+/// Removes what editors and browsers add to a typed secret: carriage returns, and white space at
+/// both ends.
 pub fn from_typed(text: &str) -> String {
     text.trim().replace("\r\n", "\n")
 }
@@ -93,10 +95,10 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
 /// because the process may still hold them, and they are often still valid.
 #[derive(Default)]
 pub(crate) struct Mask {
-    /// Oldest first.
+    /// The current and the replaced secrets, oldest first.
     values: Vec<Secret>,
-    /// Each line of each value, also as JSON. Longest first, because one secret may contain
-    /// another.
+    /// Each line of each value, both plain and JSON-escaped. The longest comes first, because one
+    /// secret may contain another.
     patterns: Vec<String>,
 }
 
@@ -124,20 +126,21 @@ impl Mask {
     }
 
     pub(crate) fn apply(&self, text: &str) -> String {
-        self.patterns.iter().fold(text.to_owned(), |text, pattern| {
-            // The engine cuts a long text at its end, and `console.log` cuts each nested string
-            // before an ellipsis.
-            let text = text.replace(pattern, MASK);
-            Vec::from_iter(
-                text.split(ELLIPSIS)
-                    .map(|part| mask_cut_secret(part, pattern)),
-            )
-            .join(ELLIPSIS)
-        })
+        let mut text = text.to_owned();
+        for pattern in &self.patterns {
+            // The engine truncates a long text at its end, and `console.log` truncates each nested
+            // string before an ellipsis.
+            let masked = text.replace(pattern, MASK);
+            let parts = masked
+                .split(ELLIPSIS)
+                .map(|part| mask_truncated_secret(part, pattern));
+            text = Vec::from_iter(parts).join(ELLIPSIS);
+        }
+        text
     }
 }
 
-fn mask_cut_secret(text: &str, pattern: &str) -> String {
+fn mask_truncated_secret(text: &str, pattern: &str) -> String {
     let lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
     let rest = lengths
         .rev()

@@ -11,7 +11,7 @@ use crate::manifest::Manifest;
 /// receives, so a handler that passes foreign headers on cannot be made to set it.
 pub(crate) const HEADER: HeaderName = HeaderName::from_static("ringfort-serve");
 
-/// An extension of the handler's response.
+/// The body that the node must supply, stored as an extension of the handler's response.
 #[derive(Debug, Clone)]
 pub enum ServedBody {
     Live { bucket: String, prefix: Vec<u8> },
@@ -23,16 +23,15 @@ pub(crate) fn resolve(
     mut response: Response<Bytes>,
     manifest: &Manifest,
 ) -> Option<Response<Bytes>> {
-    // A middleware that turns the response into a refusal may keep its headers.
-    let Some(order) = response
-        .headers_mut()
-        .remove(HEADER)
-        .filter(|_| response.status() == StatusCode::OK)
-    else {
+    let Some(directive) = response.headers_mut().remove(HEADER) else {
         return Some(response);
     };
+    // A middleware that turns the response into a refusal may keep its headers.
+    if response.status() != StatusCode::OK {
+        return Some(response);
+    }
 
-    let (kind, rest) = order.to_str().ok()?.split_once('/')?;
+    let (kind, rest) = directive.to_str().ok()?.split_once('/')?;
     let (bucket, key) = rest.split_once('/')?;
     let key = Vec::from_iter(percent_decode_str(key));
     let body = match kind {

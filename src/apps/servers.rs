@@ -42,7 +42,7 @@ const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// consumer, so that the app can still catch the error.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
 const JOB_TIMEOUT: Duration = Duration::from_secs(25);
-/// With these a server, or its proxy, says that it cannot take the request now.
+/// The statuses with which a server, or its proxy, reports that it cannot take a request now.
 const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -148,6 +148,7 @@ impl Servers {
         if header.is_some() && secret.is_none() {
             return Err(invalid_field("header", "give the secret with it"));
         }
+
         let header = header
             .as_deref()
             .unwrap_or("authorization")
@@ -160,9 +161,9 @@ impl Servers {
         }
 
         let secret = secret.as_ref().map(|secret| secret.reveal().trim());
-        if secret.is_some_and(|it| {
-            it.len() > ADDRESS_FIELD_BYTES_MAX
-                || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        if secret.is_some_and(|secret| {
+            secret.len() > ADDRESS_FIELD_BYTES_MAX
+                || !secret.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         }) {
             return Err(invalid_field(
                 "secret",
@@ -186,13 +187,13 @@ impl Servers {
         let refuse = |(status, code, detail): FetchError| problem_response(status, code, &detail);
         let outgoing = match self.prepare(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
-            Err(refused) => {
-                // Only declared names may label a series.
+            Err(refusal) => {
+                // Only declared server names may become labels of the outcome statistics.
                 if let Some((server, _path)) = target.split_once(' ')
                     && manifest.servers.contains_key(server)
                 {
                     // The refusal's own text may quote the path, which may come from a device.
-                    let why = match refused.0 {
+                    let why = match refusal.0 {
                         400 => "the app's request is invalid",
                         _ if self.control.state().is_restored_copy() => {
                             "this cluster is a restored copy"
@@ -209,9 +210,9 @@ impl Servers {
                         }
                         _ => "it has no address",
                     };
-                    self.record_outcome(server, &Err((refused.0, refused.1, why.to_owned())), None);
+                    self.record_outcome(server, &Err((refusal.0, refusal.1, why.to_owned())), None);
                 }
-                return Box::pin(future::ready(refuse(refused)));
+                return Box::pin(future::ready(refuse(refusal)));
             }
         };
 
@@ -228,7 +229,8 @@ impl Servers {
                 .await
                 .unwrap_or_else(|_late| Err(timed_out(time_limit)));
 
-            // A response that cannot be read would be the same at the next try.
+            // A response that cannot be decoded is not an outage, because a retry would get the
+            // same one.
             let outage = match &result {
                 Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
                     Some(format!(
@@ -243,7 +245,7 @@ impl Servers {
                 .outages
                 .record(&server, outage.as_deref(), role == Role::Workers);
 
-            let result = result.and_then(readable);
+            let result = result.and_then(decode_response);
             servers.record_outcome(&server, &result, Some(began.elapsed()));
             let failure = (result.is_err() || outage.is_some()).then_some(ServerFailure { outage });
             let mut response = result.unwrap_or_else(refuse);
@@ -290,7 +292,8 @@ impl Servers {
         self.errors.lock().list().collect()
     }
 
-    /// `took` is `None` if the call was refused before any attempt to send it.
+    /// Records a request in the recent errors and the outcome statistics. `took` is `None` if the
+    /// request was refused before any attempt to send it.
     fn record_outcome(
         &self,
         server: &str,
@@ -379,6 +382,7 @@ impl Servers {
             .get(name)
             .cloned()
             .ok_or_else(unset)?;
+
         let base = if path.starts_with('/') {
             url.trim_end_matches('/')
         } else {
@@ -472,7 +476,7 @@ impl Servers {
 }
 
 /// Checks the size of a response, and undoes its `Content-Encoding` as the Fetch standard does.
-fn readable(response: Response<Bytes>) -> Result<Response<Bytes>, FetchError> {
+fn decode_response(response: Response<Bytes>) -> Result<Response<Bytes>, FetchError> {
     let (mut head, body) = response.into_parts();
     match content_coding::decode(&mut head.headers, body, BODY_BYTES_MAX) {
         Ok(body) => Ok(Response::from_parts(head, body)),

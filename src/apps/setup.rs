@@ -25,7 +25,8 @@ use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::control::buckets::{BucketOptions, with_options};
 
-pub(crate) struct Step {
+/// One control command of a deployment, with its description for the plan.
+pub(crate) struct SetupStep {
     pub(crate) command: Command,
     pub(crate) description: String,
 }
@@ -35,7 +36,7 @@ pub(crate) struct Setup<'p> {
     /// The state after the steps so far.
     state: State,
     at_ms: u64,
-    pub(crate) steps: Vec<Step>,
+    pub(crate) steps: Vec<SetupStep>,
     pub(crate) notes: Vec<String>,
 }
 
@@ -46,7 +47,8 @@ pub fn check(package: &Package) -> Result<(), String> {
 }
 
 impl<'p> Setup<'p> {
-    /// `previous` is the package that was applied last.
+    /// Plans the steps that create the package's resources in `state`. `previous` is the package
+    /// that was applied last.
     pub(crate) fn plan(
         package: &'p Package,
         previous: Option<&Package>,
@@ -62,30 +64,26 @@ impl<'p> Setup<'p> {
             steps: Vec::new(),
             notes: Vec::new(),
         };
-        // A step that needs a higher level raises it. `app pack` plans against an empty state,
-        // which has none.
+        // Plan at the newest format level, because a deployment raises the level that its steps
+        // need, and the empty state of `app pack` has no level.
         setup.state.sections.format = Level::NEWEST.format();
 
         setup.add_buckets(state, &mut site)?;
-        for (bucket, (name, index)) in manifest
-            .indexes
-            .iter()
-            .flat_map(|(bucket, all)| std::iter::repeat(bucket).zip(all))
-        {
-            let put = SchemaCommand::PutIndex {
-                bucket: bucket.clone(),
-                name: name.clone(),
-                index: index.clone(),
-            };
-            setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
+        for (bucket, indexes) in &manifest.indexes {
+            for (name, index) in indexes {
+                let put = SchemaCommand::PutIndex {
+                    bucket: bucket.clone(),
+                    name: name.clone(),
+                    index: index.clone(),
+                };
+                setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
+            }
         }
 
-        for (name, file) in manifest
-            .documents
-            .iter()
-            .filter_map(|(name, it)| Some((name, it.first.as_ref()?)))
-        {
-            if !state.sections.documents.all.contains_key(name) {
+        for (name, document) in &manifest.documents {
+            if let Some(file) = &document.first
+                && !state.sections.documents.all.contains_key(name)
+            {
                 setup.add_step(
                     &["documents", name, "first"],
                     setup.document_command(name, file),
@@ -140,19 +138,19 @@ impl<'p> Setup<'p> {
 
     fn add_buckets(&mut self, before: &State, site: &mut SiteValues<'_>) -> Result<(), String> {
         for (name, bucket) in &self.package.manifest.buckets {
-            let ttl = bucket
-                .ttl
-                .as_deref()
-                .filter(|_| !site.keeps_ttl(name, bucket));
+            let ttl = match bucket.ttl.as_deref() {
+                Some(ttl) if !site.keeps_ttl(name, bucket) => Some(ttl),
+                _ => None,
+            };
             self.add_step(
                 &["buckets", name],
                 self.bucket_command(name, bucket, site.bucket(name, bucket), ttl),
             )?;
-            if let Some(wanted) = bucket
-                .partition_by
-                .filter(|by| before.check_partition_by(name, *by).is_err())
+
+            if let Some(declared) = bucket.partition_by
+                && before.check_partition_by(name, declared).is_err()
             {
-                let by = wanted.name();
+                let by = declared.name();
                 self.notes.push(format!(
                     "bucket `{name}` exists, so it is not partitioned by {by}; only its speed differs"
                 ));
@@ -173,7 +171,13 @@ impl<'p> Setup<'p> {
                         source.bucket
                     ));
                 }
-                Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms: self.at_ms })
+                Ok(Put {
+                    definition,
+                    task: source.task(name)?,
+                    secret: None,
+                    paused: false,
+                    at_ms: self.at_ms,
+                })
             });
             self.add_step(
                 &["sources", name],
@@ -214,13 +218,13 @@ impl<'p> Setup<'p> {
     /// `path` is the manifest entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
         let description = command.describe_at(&self.state);
-        if self
+        let applied = self
             .state
             .apply(command.clone())
-            .map_err(|why| self.package.manifest.error_at(path, why))?
-            != Applied::Unchanged
-        {
-            self.steps.push(Step {
+            .map_err(|why| self.package.manifest.error_at(path, why))?;
+
+        if applied != Applied::Unchanged {
+            self.steps.push(SetupStep {
                 command,
                 description,
             });
@@ -254,7 +258,7 @@ impl<'p> Setup<'p> {
         let strong = bucket
             .fields
             .iter()
-            .filter(|(_, how)| **how == Consistency::Strong)
+            .filter(|(_, consistency)| **consistency == Consistency::Strong)
             .map(|(field, _)| field.clone());
         let class = bucket.class;
 
@@ -323,7 +327,7 @@ impl<'p> Setup<'p> {
             .ok()
             .map(|known| known.definition.clone());
         let declared = declared_fleet_keys(self.package, name)?;
-        let earlier = self
+        let previously_declared = self
             .state
             .sections
             .app
@@ -337,7 +341,7 @@ impl<'p> Setup<'p> {
             .map(|known| known.keys.clone())
             .unwrap_or_default();
         for key in keys.extract_if(.., |key| {
-            !declared.contains(key) && earlier.contains(&key.fingerprint())
+            !declared.contains(key) && previously_declared.contains(&key.fingerprint())
         }) {
             self.notes.push(format!(
                 "applying it takes the key {} from fleet `{name}`, and no rollback brings it back",
@@ -359,7 +363,7 @@ impl<'p> Setup<'p> {
                 continue;
             }
             let fingerprint = key.fingerprint();
-            if known.is_some() && earlier.contains(&fingerprint) {
+            if known.is_some() && previously_declared.contains(&fingerprint) {
                 self.notes.push(format!(
                     "fleet `{name}` stays without the key {fingerprint}, which an admin removed"
                 ));
@@ -403,7 +407,7 @@ impl<'p> Setup<'p> {
 }
 
 pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
-    let of = |fleet: &String| {
+    let fingerprints_of = |fleet: &String| {
         Ok((
             fleet.clone(),
             declared_fleet_keys(package, fleet)?
@@ -412,7 +416,12 @@ pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
                 .collect(),
         ))
     };
-    package.manifest.fleets.keys().map(of).collect()
+    package
+        .manifest
+        .fleets
+        .keys()
+        .map(fingerprints_of)
+        .collect()
 }
 
 fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {

@@ -19,18 +19,18 @@ pub(crate) struct SiteValues<'s> {
     state: &'s State,
     /// The manifest that was applied last.
     previous: Option<&'s Manifest>,
-    /// What is kept, for the plan.
+    /// The notes for the plan, one for each value of the site that is kept.
     pub(crate) notes: Vec<String>,
 }
 
-/// One value at the site, in the previous manifest and in the new one.
-struct Three<T> {
+/// The three sides of a merge: a value at the site, in the previous manifest and in the new one.
+struct ThreeWay<T> {
     site: T,
     old: T,
     new: T,
 }
 
-impl<T> Three<T> {
+impl<T> ThreeWay<T> {
     fn of<D>([site, old, new]: [D; 3], value: impl Fn(D) -> T) -> Self {
         Self {
             site: value(site),
@@ -56,11 +56,12 @@ impl<'s> SiteValues<'s> {
         }
     }
 
+    /// Whether the site's value takes precedence over the new manifest. If so, a note is added.
     fn keeps<T: PartialEq>(
         &mut self,
         owner: &str,
         field: &str,
-        Three { site, old, new }: Three<T>,
+        ThreeWay { site, old, new }: ThreeWay<T>,
     ) -> bool {
         let is_kept = site != old && site != new && (old == new || field == ADDRESS);
         if is_kept {
@@ -75,16 +76,17 @@ impl<'s> SiteValues<'s> {
         ));
     }
 
-    /// An export of the app is no address: the vendor decides about that.
-    fn keeps_address(&mut self, owner: &str, addresses: Three<&str>) -> bool {
-        let Three { site, old, new } = addresses;
+    /// Whether the site's address is kept. An export of the app does not count as an address,
+    /// because the vendor chooses it.
+    fn keeps_address(&mut self, owner: &str, addresses: ThreeWay<&str>) -> bool {
+        let ThreeWay { site, old, new } = addresses;
         [site, old, new]
             .iter()
             .all(|address| export_of(address).is_none())
             && self.keeps(owner, ADDRESS, addresses)
     }
 
-    /// Sets a field of the merged definition to the site's value, if that stays.
+    /// Sets a field of the merged definition to the site's value, if that value is kept.
     fn merge<D, T: PartialEq + Clone>(
         &mut self,
         (owner, field): (&str, &str),
@@ -92,7 +94,7 @@ impl<'s> SiteValues<'s> {
         merged: &mut T,
         value: impl Fn(&D) -> &T,
     ) {
-        if self.keeps(owner, field, Three::of(all, &value)) {
+        if self.keeps(owner, field, ThreeWay::of(all, &value)) {
             merged.clone_from(value(site));
         }
     }
@@ -117,15 +119,16 @@ impl<'s> SiteValues<'s> {
         }
     }
 
-    /// A time zone belongs to a cron expression, so it stays as long as the schedule is one.
-    fn merge_schedule(&mut self, owner: &str, schedules: Three<Schedule>) -> Option<Schedule> {
-        let Three { site, old, new } = schedules;
+    /// Returns the merged schedule if it keeps a value of the site. A time zone belongs to a cron
+    /// expression, so the site's zone is kept only while both schedules have one.
+    fn merge_schedule(&mut self, owner: &str, schedules: ThreeWay<Schedule>) -> Option<Schedule> {
+        let ThreeWay { site, old, new } = schedules;
         let [at_site, old_times, new_times] =
             [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
         if self.keeps(
             owner,
             "schedule",
-            Three {
+            ThreeWay {
                 site: at_site,
                 old: old_times,
                 new: new_times,
@@ -134,7 +137,7 @@ impl<'s> SiteValues<'s> {
             return Some(site);
         }
 
-        let zones = Three {
+        let zones = ThreeWay {
             site: &site.zone,
             old: &old.zone,
             new: &new.zone,
@@ -149,7 +152,7 @@ impl<'s> SiteValues<'s> {
 
     /// Whether the site's own TTL stays.
     pub(crate) fn keeps_ttl(&mut self, name: &str, declared: &Bucket) -> bool {
-        // `None` if a manifest leaves the TTL alone, or has an invalid one.
+        // The outer `None` means that a manifest sets no TTL, or an invalid one.
         let ttl_of = |bucket: &Bucket| match bucket.ttl.as_deref()? {
             "none" => Some(None),
             ttl => units::parse_duration_ms(ttl).ok().map(Some),
@@ -166,9 +169,14 @@ impl<'s> SiteValues<'s> {
         let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else {
             return false;
         };
-        self.keeps(&format!("bucket `{name}`"), "TTL", Three { site, old, new })
+        self.keeps(
+            &format!("bucket `{name}`"),
+            "TTL",
+            ThreeWay { site, old, new },
+        )
     }
 
+    /// Returns the N, R and W to set for a bucket. `None` leaves a number unchanged.
     pub(crate) fn bucket(&mut self, name: &str, declared: &Bucket) -> [Option<u8>; 3] {
         let new = [declared.n, declared.r, declared.w];
         let old = self
@@ -179,16 +187,17 @@ impl<'s> SiteValues<'s> {
             return new;
         };
 
-        // A number that the manifest leaves out stays in any case.
+        // A number that a manifest omits is never changed, so compare only the declared ones.
         let numbers = [known.definition.n, known.definition.r, known.definition.w];
         let mut site = old;
-        site.iter_mut()
-            .zip(numbers)
-            .for_each(|(declared, number)| *declared = declared.and(Some(number)));
+        for (quorum, number) in site.iter_mut().zip(numbers) {
+            *quorum = quorum.and(Some(number));
+        }
+
         if self.keeps(
             &format!("bucket `{name}`"),
             "quorums",
-            Three { site, old, new },
+            ThreeWay { site, old, new },
         ) {
             site
         } else {
@@ -209,7 +218,7 @@ impl<'s> SiteValues<'s> {
             self.keeps(
                 &owner,
                 "rate",
-                Three {
+                ThreeWay {
                     site,
                     old: old.rate,
                     new: Some(*new),
@@ -221,7 +230,7 @@ impl<'s> SiteValues<'s> {
             self.keeps(
                 &owner,
                 "volume",
-                Three {
+                ThreeWay {
                     site,
                     old: old.volume,
                     new: Some(*new),
@@ -258,20 +267,21 @@ impl<'s> SiteValues<'s> {
         name: &str,
         declared: &sources::definition::Document,
     ) -> sources::definition::Document {
-        // A round trip spells defaults and durations as the site's definition does.
-        let normal = |it: &sources::definition::Document| {
-            Some(it.parse().ok()?.document(&it.task(name).ok()?))
+        // Parsing and formatting a definition writes its defaults and durations in the same form as
+        // the site's definition, so that the two can be compared.
+        let normalize = |document: &sources::definition::Document| {
+            Some(document.parse().ok()?.document(&document.task(name).ok()?))
         };
         let old = self
             .previous
             .and_then(|it| it.sources.get(name))
-            .and_then(normal);
+            .and_then(normalize);
         let site = self
             .state
             .source(name)
             .ok()
             .map(|(source, task)| source.definition.document(&task.definition));
-        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else {
+        let (Some(site), Some(old), Some(new)) = (site, old, normalize(declared)) else {
             return declared.clone();
         };
 
@@ -279,7 +289,7 @@ impl<'s> SiteValues<'s> {
         let mut merged = declared.clone();
         let keeps_address = self.keeps_address(
             &owner,
-            Three {
+            ThreeWay {
                 site: &site.from,
                 old: &old.from,
                 new: &new.from,
@@ -289,52 +299,13 @@ impl<'s> SiteValues<'s> {
             merged.from.clone_from(&site.from);
         }
 
-        // These belong to the file. If its address stays, so do the site's changes of them,
-        // whatever the new manifest says.
-        let of_file = [&site, &old, if keeps_address { &old } else { &new }];
-        self.merge((&owner, "`bucket`"), of_file, &mut merged.bucket, |it| {
-            &it.bucket
-        });
-        self.merge((&owner, "`key`"), of_file, &mut merged.key, |it| &it.key);
-        self.merge((&owner, "`format`"), of_file, &mut merged.format, |it| {
-            &it.format
-        });
-        self.merge(
-            (&owner, "`encoding`"),
-            of_file,
-            &mut merged.encoding,
-            |it| &it.encoding,
-        );
-        self.merge(
-            (&owner, "`separator`"),
-            of_file,
-            &mut merged.separator,
-            |it| &it.separator,
-        );
-        self.merge((&owner, "`sheet`"), of_file, &mut merged.sheet, |it| {
-            &it.sheet
-        });
-        self.merge(
-            (&owner, "`skip_lines`"),
-            of_file,
-            &mut merged.skip_lines,
-            |it| &it.skip_lines,
-        );
-        self.merge(
-            (&owner, "`no_header`"),
-            of_file,
-            &mut merged.no_header,
-            |it| &it.no_header,
-        );
-        self.merge(
-            (&owner, "`skip_footer`"),
-            of_file,
-            &mut merged.skip_footer,
-            |it| &it.skip_footer,
-        );
+        // The following settings describe the source's file. If the site's address is kept, so are
+        // its changes to them, regardless of the new manifest.
+        let file_settings = [&site, &old, if keeps_address { &old } else { &new }];
+        self.merge_file_settings(&owner, file_settings, &mut merged);
 
         let all = [&site, &old, &new];
-        let schedules = Three::of(
+        let schedules = ThreeWay::of(
             all.map(Clone::clone),
             |sources::definition::Document {
                  every, cron, zone, ..
@@ -358,23 +329,69 @@ impl<'s> SiteValues<'s> {
         merged
     }
 
+    /// Merges the settings that determine how a source's file is read, and into which bucket.
+    fn merge_file_settings(
+        &mut self,
+        owner: &str,
+        all: [&sources::definition::Document; 3],
+        merged: &mut sources::definition::Document,
+    ) {
+        self.merge((owner, "`bucket`"), all, &mut merged.bucket, |source| {
+            &source.bucket
+        });
+        self.merge((owner, "`key`"), all, &mut merged.key, |source| &source.key);
+        self.merge((owner, "`format`"), all, &mut merged.format, |source| {
+            &source.format
+        });
+        self.merge((owner, "`encoding`"), all, &mut merged.encoding, |source| {
+            &source.encoding
+        });
+        self.merge(
+            (owner, "`separator`"),
+            all,
+            &mut merged.separator,
+            |source| &source.separator,
+        );
+        self.merge((owner, "`sheet`"), all, &mut merged.sheet, |source| {
+            &source.sheet
+        });
+        self.merge(
+            (owner, "`skip_lines`"),
+            all,
+            &mut merged.skip_lines,
+            |source| &source.skip_lines,
+        );
+        self.merge(
+            (owner, "`no_header`"),
+            all,
+            &mut merged.no_header,
+            |source| &source.no_header,
+        );
+        self.merge(
+            (owner, "`skip_footer`"),
+            all,
+            &mut merged.skip_footer,
+            |source| &source.skip_footer,
+        );
+    }
+
     pub(crate) fn task(
         &mut self,
         name: &str,
         declared: &tasks::definition::Document,
     ) -> tasks::definition::Document {
-        let normal = |it: &tasks::definition::Document| Some(it.parse().ok()?.document());
+        let normalize = |it: &tasks::definition::Document| Some(it.parse().ok()?.document());
         let old = self
             .previous
             .and_then(|it| it.tasks.get(name))
-            .and_then(normal);
+            .and_then(normalize);
         let site = self
             .state
             .tasks
             .all
             .get(name)
             .map(|task| task.definition.document());
-        let (Some(site), Some(old), Some(new)) = (site, old, normal(declared)) else {
+        let (Some(site), Some(old), Some(new)) = (site, old, normalize(declared)) else {
             return declared.clone();
         };
 
@@ -383,19 +400,23 @@ impl<'s> SiteValues<'s> {
         let all = [&site, &old, &new];
         if self.keeps_address(
             &owner,
-            Three::of(all, |it| it.call.as_deref().unwrap_or_default()),
+            ThreeWay::of(all, |it| it.call.as_deref().unwrap_or_default()),
         ) {
             merged.call.clone_from(&site.call);
         }
 
-        self.merge((&owner, "`late`"), all, &mut merged.late, |it| &it.late);
-        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |it| {
-            &it.overlap
+        self.merge((&owner, "`late`"), all, &mut merged.late, |task| &task.late);
+        self.merge((&owner, "`overlap`"), all, &mut merged.overlap, |task| {
+            &task.overlap
         });
-        self.merge((&owner, "`tries`"), all, &mut merged.tries, |it| &it.tries);
-        self.merge((&owner, "`limit`"), all, &mut merged.limit, |it| &it.limit);
+        self.merge((&owner, "`tries`"), all, &mut merged.tries, |task| {
+            &task.tries
+        });
+        self.merge((&owner, "`limit`"), all, &mut merged.limit, |task| {
+            &task.limit
+        });
 
-        let schedules = Three::of(
+        let schedules = ThreeWay::of(
             [site, old, new],
             |tasks::definition::Document {
                  every,
@@ -417,8 +438,8 @@ impl<'s> SiteValues<'s> {
         merged
     }
 
-    /// Existing buckets and a longer `keep` always stay, because dropping them would delete logged
-    /// changes.
+    /// Merges a sink's definition. The site's buckets and a longer `keep` are always kept, because
+    /// dropping them would delete logged changes.
     pub(crate) fn sink(&mut self, name: &str, declared: &sink::Document) -> sink::Document {
         let Ok(known) = self.state.sink(name) else {
             return declared.clone();
@@ -447,28 +468,30 @@ impl<'s> SiteValues<'s> {
         let Ok(old) = previous.parse() else {
             return merged;
         };
+
         let owner = format!("sink `{name}`");
         let all = [&known.definition, &old, &new];
         if self.keeps_address(
             &owner,
-            Three::of(all, |it| it.url.as_deref().unwrap_or_default()),
+            ThreeWay::of(all, |it| it.url.as_deref().unwrap_or_default()),
         ) {
             merged.to = site.to;
         }
-        self.merge((&owner, "`single`"), all, &mut merged.single, |it| {
-            &it.single
+        self.merge((&owner, "`single`"), all, &mut merged.single, |sink| {
+            &sink.single
         });
-        if self.keeps(&owner, "`behind`", Three::of(all, |it| it.behind_ms)) {
+        if self.keeps(&owner, "`behind`", ThreeWay::of(all, |it| it.behind_ms)) {
             merged.behind = site.behind;
         }
 
-        let is_taken_out = |bucket: &mut String| {
+        let was_removed = |bucket: &mut String| {
             previous.buckets.contains(bucket) && !site.buckets.contains(bucket)
         };
-        // A bucket that was removed has left the sink by itself, and the manifest creates it again.
-        let is_kept_out =
-            |bucket: &mut String| is_taken_out(bucket) && self.state.buckets.contains_key(bucket);
-        if merged.buckets.extract_if(.., is_kept_out).count() > 0 {
+        // A deleted bucket leaves the sink automatically. That is not an admin's choice, so the
+        // manifest adds it again.
+        let stays_removed =
+            |bucket: &mut String| was_removed(bucket) && self.state.buckets.contains_key(bucket);
+        if merged.buckets.extract_if(.., stays_removed).count() > 0 {
             self.note(&owner, "list of buckets");
         }
         merged

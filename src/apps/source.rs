@@ -155,11 +155,9 @@ impl Source {
             !(line.starts_with("    at ")
                 && (line.contains("(ringfort/") || line.ends_with("(native)")))
         });
-        let translate = |line: &str| {
-            Frame::parse(line).map_or_else(
-                || line.to_owned(),
-                |frame| format!("    at {}", self.format_frame(&frame)),
-            )
+        let translate = |line: &str| match Frame::parse(line) {
+            Some(frame) => format!("    at {}", self.format_frame(&frame)),
+            None => line.to_owned(),
         };
         lines.map(translate).collect::<Vec<_>>().join("\n")
     }
@@ -196,7 +194,8 @@ impl Source {
             .find(|known| known == class)
             .or_else(|| self.find_literal(class))
             .or_else(|| self.find_identifier(class));
-        let known = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
+
+        let safe_message = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
             let variable = message.strip_prefix(before)?.strip_suffix(after)?;
             let in_code = || {
                 self.find_identifier(variable)
@@ -222,28 +221,32 @@ impl Source {
             .split_once(": ")
             .map(|(code, _)| code)
             .filter(is_code);
-        let known = known.or_else(|| Some(format!("{}: {WITHHELD}", code?)));
+        let safe_message = safe_message.or_else(|| Some(format!("{}: {WITHHELD}", code?)));
 
         let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
-        let known = known.or_else(|| {
+        let safe_message = safe_message.or_else(|| {
             message
                 .strip_prefix(RETURNED_STATUS_PREFIX)
                 .is_some_and(is_status)
                 .then(|| message.clone())
         });
-        let known = known.or_else(|| self.find_message_template(stack, message));
-        let known = known.or_else(|| self.redacted_object(message).filter(|_| stack.is_empty()));
+        let safe_message = safe_message.or_else(|| self.find_message_template(stack, message));
+        let safe_message = match safe_message {
+            None if stack.is_empty() => self.redacted_object(message),
+            safe_message => safe_message,
+        };
+
         format!(
             "{}: {}",
             class.unwrap_or("a value"),
             self.find_literal(message)
-                .or(known.as_deref())
+                .or(safe_message.as_deref())
                 .unwrap_or(WITHHELD)
         )
     }
 
-    /// The members of a thrown object, which arrives as JSON, as far as the code has both their
-    /// names and their values.
+    /// Redacts a thrown object, which arrives as JSON. A member is kept only if both its name and
+    /// its value appear in the code.
     fn redacted_object(&self, json: &str) -> Option<String> {
         const MEMBERS_MAX: usize = 8;
 
@@ -259,17 +262,18 @@ impl Source {
         (!members.is_empty()).then(|| format!("{{{}}}", members.join(", ")))
     }
 
-    /// The constant parts of the literal that built `message`, at one of the innermost frames. They
-    /// tell apart the errors of one function, whose line numbers a fingerprint ignores.
+    /// Returns the constant parts of the literal that built `message`, at one of the two innermost
+    /// frames. They distinguish the errors of one function, because a fingerprint ignores line
+    /// numbers.
     fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
-        // The first frame of a class of errors is its constructor.
+        // Check two frames, because the first frame of an error subclass is its constructor.
         stack
             .lines()
             .filter_map(Frame::parse)
             .take(2)
             .find_map(|frame| {
                 let line_start = self.line_starts.get(frame.line.checked_sub(1)? as usize)?;
-                template::near(&self.code, line_start + frame.column as usize, message)
+                template::find_near(&self.code, line_start + frame.column as usize, message)
             })
     }
 

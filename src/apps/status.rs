@@ -24,7 +24,7 @@ use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
@@ -40,8 +40,8 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 const ALARM_GRACE_MS: u64 = 10_000;
 /// How long the alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
-/// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so
-/// occasional failures are normal.
+/// The number of consecutive failures of a queue's export that raises the alarm. Jobs are retried,
+/// so occasional failures are normal.
 const JOB_FAILURES_ALARM_MIN: u64 = 10;
 /// The alarm about failing jobs ends this long after the last failure.
 const JOB_FAILURE_ALARM_DURATION: Duration = Duration::from_secs(10 * 60);
@@ -139,10 +139,10 @@ impl Host {
 
         let (mut machines, unanswered) = self.machine_statuses(&state).await;
         sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
-        let view = |it: &DeployedVersion| AppVersion {
-            version: it.version.clone(),
-            sha256: codec::hex(&it.package),
-            at: time::rfc3339(it.at_ms),
+        let view = |deployed: &DeployedVersion| AppVersion {
+            version: deployed.version.clone(),
+            sha256: codec::hex(&deployed.package),
+            at: time::rfc3339(deployed.at_ms),
         };
         let package = self.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
@@ -158,10 +158,10 @@ impl Host {
 
         AppStatus {
             classes: classes
-                .map(|(name, it)| AppClass {
+                .map(|(name, class)| AppClass {
                     name: name.clone(),
-                    bucket: it.bucket.clone(),
-                    format: it.format,
+                    bucket: class.bucket.clone(),
+                    format: class.format,
                 })
                 .collect(),
             servers: servers_of(app, package.as_deref()),
@@ -224,21 +224,19 @@ impl Host {
                 };
                 answer(
                     &version
-                        .map(|version| version.record.lock().total)
+                        .map(|version| version.stats.lock().total)
                         .unwrap_or_default(),
                 )
             }
             AppRequest::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
             AppRequest::Stage(id) => {
                 let staged = async {
-                    crate::host::try_loading(
-                        &self
-                            .packages
-                            .open_stored(id)
-                            .await
-                            .map_err(without_outcome)?,
-                    )
-                    .await
+                    let package = self
+                        .packages
+                        .open_stored(id)
+                        .await
+                        .map_err(without_outcome)?;
+                    crate::host::try_loading(&package).await
                 };
                 answer(
                     &staged
@@ -302,15 +300,18 @@ impl Host {
             };
         };
 
-        let record = version.record.lock();
+        let stats = version.stats.lock();
         let mut total = HandlerStats::default();
-        record.exports.values().for_each(|export| total.add(export));
-        let described = record
+        for export in stats.exports.values() {
+            total.add(export);
+        }
+
+        let described = stats
             .failures
             .values()
             .filter(|it| !it.reason.is_empty())
             .map(|it| it.count_and_reason());
-        let unreported = record
+        let unreported = stats
             .unreported
             .iter()
             .map(|(reason, count)| (*count, reason.clone()));
@@ -319,17 +320,17 @@ impl Host {
             version: Some(version.package.manifest.version.clone()),
             sha256: Some(codec::hex(&version.package.id)),
             problem,
-            pids: record.pids.iter().copied().collect(),
+            pids: stats.pids.iter().copied().collect(),
             calls: total.calls,
             failures: total.failures,
-            restarts: record.restarts,
+            restarts: stats.restarts,
             time_us: total.time_us,
-            exports: record
+            exports: stats
                 .exports
                 .iter()
-                .map(|(name, it)| HandlerStats {
+                .map(|(name, export)| HandlerStats {
                     name: name.clone(),
-                    ..*it
+                    ..*export
                 })
                 .collect(),
             timers: self.objects.timers(),
@@ -392,7 +393,7 @@ impl Host {
         let mut all = app.alarms.clone();
         all.extend(self.unpublished_alarms(app));
         all.into_iter()
-            .filter(|(_, switch)| switch.is_on)
+            .filter(|(_, alarm)| alarm.is_on)
             .map(|(name, _)| name)
             .collect()
     }
@@ -477,11 +478,11 @@ impl Subsystem for Host {
             )];
         }
 
-        let Some(record) = version.as_ref().map(|version| version.record.lock()) else {
+        let Some(stats) = version.as_ref().map(|version| version.stats.lock()) else {
             return Vec::new();
         };
         let state = self.control.state();
-        if let Some(name) = record
+        if let Some(name) = stats
             .missing_secrets
             .iter()
             .find(|it| !state.sections.app_secrets.contains_key(*it))
@@ -493,8 +494,8 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, me, cause, to_do)];
         }
 
-        // Both periods come first, because the current one may be only seconds old.
-        let tallies = [record.recent.plus(&last_period), record.recent, last_period];
+        // Check the sum of both periods first, because the current one may be only seconds old.
+        let tallies = [stats.recent.plus(&last_period), stats.recent, last_period];
         if let Some(why) = tallies
             .iter()
             .find_map(|tally| tally.failure_reason(&Tally::default()))
@@ -506,13 +507,13 @@ impl Subsystem for Host {
                 format!("The app fails: in the last minutes {why}."),
                 to_do,
             );
-            let Some((export, since)) = record.errors.worst_call() else {
+            let Some((export, since)) = stats.errors.worst_call() else {
                 return vec![finding];
             };
 
             let mut finding = finding
                 .about([export.clone()])
-                .about(record.uses.documents_of(&export.name));
+                .about(stats.uses.documents_of(&export.name));
             finding.facts.onsets_ms.push(since.as_millis());
             return vec![finding];
         }
@@ -526,17 +527,23 @@ impl Subsystem for Host {
             return vec![outage];
         }
 
-        let failing = record.failed_in_a_row.iter().find(|(_, (count, last))| {
+        let failing = stats.failed_in_a_row.iter().find(|(_, (count, last))| {
             *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION
         });
-        Vec::from_iter(failing.map(|(export, _)| {
-            let cause =
-                format!("The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs.");
-            let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
-                         a bundle to the vendor, or roll the app back.";
-            Finding { raise_delay_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
-                .about([ResourceKind::Export.named(export)])
-        }))
+        let Some((export, _)) = failing else {
+            return Vec::new();
+        };
+
+        let cause = format!(
+            "The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs."
+        );
+        let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
+                     a bundle to the vendor, or roll the app back.";
+        let finding = Finding {
+            raise_delay_ms: ALARM_GRACE_MS,
+            ..Finding::new(Code::AppFailing, me, cause, to_do)
+        };
+        vec![finding.about([ResourceKind::Export.named(export)])]
     }
 
     fn findings(&self) -> Vec<Finding> {
@@ -560,10 +567,15 @@ impl Subsystem for Host {
 
         let app = &self.control.state().sections.app;
         let is_recent = |at_ms: u64| at_ms.abs_diff(self.cluster.time_ms()) < ROLLBACK_ALARM_MS;
-        let rolled_back = app.rolled_back.iter().filter(|it| it.is_automatic && is_recent(it.at_ms)).map(|it| {
-            let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
-            Finding::new(Code::AppFailing, Subject::App(0), format!("The app was rolled back {}.", it.why), to_do)
-        });
+        let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
+        let rolled_back = app
+            .rolled_back
+            .iter()
+            .filter(|it| it.is_automatic && is_recent(it.at_ms))
+            .map(|rollback| {
+                let cause = format!("The app was rolled back {}.", rollback.why);
+                Finding::new(Code::AppFailing, Subject::App(0), cause, to_do)
+            });
 
         let held = self.is_held().then(|| {
             let cause = "A restore holds the app: it answers no device, and runs no timer or job."
@@ -572,6 +584,7 @@ impl Subsystem for Host {
                 "Take the steps that its page or `ringfort app status` lists, then start it.";
             Finding::new(Code::AppBehind, Subject::App(0), cause, to_do)
         });
+
         self.raised_alarms(app)
             .iter()
             .filter_map(finding)
@@ -584,14 +597,14 @@ impl Subsystem for Host {
         Some(BundlePart::of_all_machines("app", async {
             let package = self.package();
             let entries = self.shared.log.recent_entries();
-            let public = move || {
+            let redact = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
                 Ok(entries
                     .iter()
                     .map(|entry| entry.redacted(source))
                     .collect::<Vec<_>>())
             };
-            let log = worker::block("reading the app's log", public)
+            let log = worker::block("reading the app's log", redact)
                 .await
                 .unwrap_or_else(|error| vec![error.to_string()]);
             json!({ "app": self.status().await, "log": log })

@@ -53,8 +53,8 @@ impl PackageStore {
         }
     }
 
-    /// Records a package's buckets in the control state, which then refuses their removal. It
-    /// raises no format level.
+    /// Records a package's buckets in the control state, which then refuses their removal. Below
+    /// format level 4 this does nothing, and it never raises the level.
     pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
@@ -148,6 +148,7 @@ impl PackageStore {
         while let Some(chunk) = download.next().await? {
             bytes.extend_from_slice(&chunk);
         }
+
         if checksum::sha256(&[&bytes]) == id {
             Ok(bytes.into())
         } else {
@@ -207,6 +208,7 @@ impl PackageStore {
             }
             Ok(())
         };
+
         let _next_deployment_tries_again =
             worker::block("pruning packages", move || Ok(prune())).await;
     }

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use crate::call::{Call, CallError, Role, Work};
 use crate::host::{Api, load_error_message};
-use crate::log::Entry;
+use crate::log::LogEntry;
 use crate::package::Package;
 use crate::version::Version;
 use crate::version::process::Process;
@@ -92,13 +92,14 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
             .log
             .recent_entries()
             .iter()
-            .map(Entry::text)
+            .map(LogEntry::text)
             .collect(),
     }
 }
 
 fn map_stack_traces(file: &Package, text: &str) -> String {
-    file.source
-        .as_ref()
-        .map_or_else(|| text.to_owned(), |source| source.map_stack_traces(text))
+    match &file.source {
+        Some(source) => source.map_stack_traces(text),
+        None => text.to_owned(),
+    }
 }

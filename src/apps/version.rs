@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::call::{Call, CallError, DEVICE_BAN_DURATION, Outcome, QUEUE_TIMEOUT, Role, Work};
+use crate::call::{Call, CallError, CallOutcome, DEVICE_BAN_DURATION, QUEUE_TIMEOUT, Role, Work};
 use crate::dependencies::{RecentErrors, Uses};
 use crate::failure::{Failure, ReportedFailure};
 use crate::messages;
@@ -64,10 +64,10 @@ pub(crate) const CRASH_REPORTS_MAX: usize = 16;
 /// the node generated.
 const APP_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-app");
 
-pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
+pub(crate) type CallReceiver = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
 /// The call queue of each role. Empty for a package without code.
-pub(crate) type Queues = BTreeMap<Role, mpsc::Sender<Call>>;
+pub(crate) type CallSenders = BTreeMap<Role, mpsc::Sender<Call>>;
 
 /// One tally for calls and one for timers. In a single tally, a failing device and its own object
 /// would count as two senders, and could cause a rollback.
@@ -75,7 +75,7 @@ pub(crate) type Tallies = [Tally; 2];
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
-    pub(crate) record: Mutex<VersionStats>,
+    pub(crate) stats: Mutex<VersionStats>,
     /// The app itself, as the sender of nested requests.
     caller: Caller,
     shared: Arc<HostServices>,
@@ -105,7 +105,7 @@ pub(crate) struct VersionStats {
     /// The roles whose last process did not start.
     pub(crate) failing_starts: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
-    /// By [`Failure::grouping_key`].
+    /// The failures that have a crash report, by [`Failure::grouping_key`].
     pub(crate) failures: BTreeMap<String, ReportedFailure>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The
     /// key is the reason.
@@ -113,7 +113,7 @@ pub(crate) struct VersionStats {
     pub(crate) uses: Uses,
     /// The secrets that a call has read while they were not set.
     pub(crate) missing_secrets: BTreeSet<String>,
-    /// Each text is a key of `failures` or of `unreported`.
+    /// The recent errors. The text of each is a key of `failures` or of `unreported`.
     pub(crate) errors: RecentErrors,
 }
 
@@ -132,16 +132,24 @@ impl VersionStats {
         let is_timer = call.is_some_and(|call| call.work.is_timer());
 
         // A timer, or a job's call of a method, may work on a visitor's input too.
-        let sender = call.and_then(|call| call.sender).filter(|_| !is_timer);
-        let may_be_of_visitor =
+        let sender = if is_timer {
+            None
+        } else {
+            call.and_then(|call| call.sender)
+        };
+        let may_be_from_visitor =
             self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
 
-        let for_rollback =
-            (!may_be_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
-        for_rollback
-            .into_iter()
-            .chain([&mut self.recent])
-            .filter(move |_| !role.runs_jobs())
+        let (for_rollback, for_alarm) = if role.runs_jobs() {
+            (None, None)
+        } else if may_be_from_visitor {
+            (None, Some(&mut self.recent))
+        } else if is_timer {
+            (Some(timer_tally), Some(&mut self.recent))
+        } else {
+            (Some(call_tally), Some(&mut self.recent))
+        };
+        for_rollback.into_iter().chain(for_alarm)
     }
 }
 
@@ -181,7 +189,7 @@ impl Version {
             .is_some_and(|web| web.has_public_calls());
         Arc::new(Self {
             package,
-            record: Mutex::new(VersionStats {
+            stats: Mutex::new(VersionStats {
                 has_visitors,
                 ..VersionStats::default()
             }),
@@ -197,7 +205,7 @@ impl Version {
 
     /// Starts the engine processes, and returns their call queues once the first process of each
     /// role is ready.
-    pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
+    pub(crate) async fn start(self: &Arc<Self>) -> Result<CallSenders, Failure> {
         let manifest = &self.package.manifest;
         // One role uses at most half of the cores, so that the rest stay free for the store.
         let pool_size = std::thread::available_parallelism()
@@ -206,6 +214,7 @@ impl Version {
             .web
             .as_ref()
             .is_some_and(|web| web.has_public_calls());
+
         let roles = [
             (Role::Handlers, pool_size, self.package.source.is_some()),
             (
@@ -228,10 +237,10 @@ impl Version {
             (Role::Workers, 1, manifest.worker_exports().next().is_some()),
         ];
 
-        let mut queues = Queues::new();
+        let mut queues = CallSenders::new();
         for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
             let mut first = Some(Process::start(self, role).await?);
-            self.record
+            self.stats
                 .lock()
                 .pids
                 .extend(first.as_ref().map(Process::pid));
@@ -239,7 +248,7 @@ impl Version {
             let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
             self.queues.lock().insert(role, calls.downgrade());
             queues.insert(role, calls);
-            let queue = Arc::new(Queue::new(queue));
+            let queue = Arc::new(CallReceiver::new(queue));
             for _ in 0..processes {
                 worker::spawn_for_request(
                     "app-engine",
@@ -253,7 +262,7 @@ impl Version {
     async fn supervise_process(
         self: Arc<Self>,
         role: Role,
-        queue: Arc<Queue>,
+        queue: Arc<CallReceiver>,
         mut ready: Option<Process>,
     ) {
         let mut draining = Vec::<JoinHandle<()>>::new();
@@ -276,8 +285,8 @@ impl Version {
             };
 
             let pid = process.pid();
-            self.record.lock().pids.insert(pid);
-            self.record.lock().failing_starts.remove(&role);
+            self.stats.lock().pids.insert(pid);
+            self.stats.lock().failing_starts.remove(&role);
 
             // A process is replaced after it cancels a job, which may have left a lock behind.
             // Queue workers postpone this while too many old processes are draining, because a job
@@ -288,7 +297,7 @@ impl Version {
                         < EXTRA_PROCESSES_MAX
             };
             let needs_successor = process.serve(&queue, is_replaceable).await;
-            self.record.lock().pids.remove(&pid);
+            self.stats.lock().pids.remove(&pid);
 
             draining.retain(|drain| !drain.is_finished());
             draining.push(worker::spawn("app-drain", process.drain()));
@@ -301,7 +310,9 @@ impl Version {
             } else if draining.len() > EXTRA_PROCESSES_MAX {
                 // A job may run for a day, and new jobs must not wait for it. Abort the newest
                 // process, which has the least work to lose.
-                draining.pop().iter().for_each(JoinHandle::abort);
+                if let Some(newest) = draining.pop() {
+                    newest.abort();
+                }
             }
             tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(began.elapsed())).await;
         }
@@ -311,7 +322,7 @@ impl Version {
     pub(crate) async fn run_isolated(
         self: &Arc<Self>,
         work: Work,
-    ) -> Result<oneshot::Receiver<Outcome>, CallError> {
+    ) -> Result<oneshot::Receiver<CallOutcome>, CallError> {
         let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.isolated).acquire_owned())
             .await
             .map_err(|_late| CallError::Busy)?;
@@ -418,7 +429,7 @@ impl Version {
             return invalid();
         }
 
-        self.record
+        self.stats
             .lock()
             .uses
             .record(&self.package.manifest, work.export(), (method, path));
@@ -474,12 +485,13 @@ impl Version {
     /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless
     /// it only timed out.
     fn bar_sender(&self, call: &Call, failure: &Failure) {
-        let Some(device) = call
-            .sender
-            .filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _)))
-        else {
+        let Some(device) = call.sender else {
             return;
         };
+        if matches!(failure, Failure::Call(Cause::OutOfTime, _)) {
+            return;
+        }
+
         let mut barred = self.barred.lock();
         barred.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
         barred.insert(device, time::mono());
@@ -501,7 +513,7 @@ impl Version {
     /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or
     /// an external server could not serve one of the call's requests; a failure then does not count
     /// towards a rollback.
-    pub(crate) fn finish_call(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
+    pub(crate) fn finish_call(&self, call: Call, mut outcome: CallOutcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (
             &mut outcome,
             HeaderValue::from_bytes(self.package.manifest.version.as_bytes()),
@@ -524,6 +536,7 @@ impl Version {
             Ok(_) if !has_failed => OK,
             Ok(_) | Err(_) => "failed",
         };
+
         let took = call.began.elapsed();
         let counted =
             outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
@@ -531,15 +544,16 @@ impl Version {
             .outcomes
             .add(&outcomes::Outcome { took, ..counted }, 1);
 
-        let mut record = self.record.lock();
-        record
-            .tallies(call.work.role(), Some(&call))
-            .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
-        // One broken device raises no alarm. One clerk, or the one address of a webhook, does.
-        if has_failed && !met_obstacle && call.sender.is_some_and(is_number_of_browser) {
-            record.recent.blame_no_device();
+        let mut stats = self.stats.lock();
+        for tally in stats.tallies(call.work.role(), Some(&call)) {
+            tally.count_call(call.sender, has_failed && !met_obstacle);
         }
-        record
+        // One faulty device raises no alarm, but the failures of a single user, or of a webhook's
+        // single address, do.
+        if has_failed && !met_obstacle && call.sender.is_some_and(is_number_of_browser) {
+            stats.recent.blame_no_device();
+        }
+        stats
             .exports
             .entry(call.work.export().to_owned())
             .or_default()
@@ -553,7 +567,7 @@ impl Version {
             && !call.reply.is_closed()
         {
             let export = call.work.export();
-            record.count_unreported(format!(
+            stats.count_unreported(format!(
                 "{export} could not reach its data or a server ({status}); see `ringfort app logs`"
             ));
         }
@@ -562,22 +576,24 @@ impl Version {
             && (self.shared.has_closed_buckets)();
         if call.work.role() == Role::Workers && !awaits_restore {
             let export = call.work.export();
-            let before = record
+            let before = stats
                 .failed_in_a_row
                 .remove(export)
                 .map_or(0, |(count, _)| count);
-            record
-                .failed_in_a_row
-                .extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));
+            if has_failed {
+                stats
+                    .failed_in_a_row
+                    .insert(export.to_owned(), (before + 1, time::mono()));
+            }
         }
 
-        drop(record);
+        drop(stats);
         drop(call.work);
         let _client_left = call.reply.send(outcome);
     }
 
     fn record_failed_start(self: &Arc<Self>, role: Role, failure: Failure) {
-        self.record.lock().failing_starts.insert(role);
+        self.stats.lock().failing_starts.insert(role);
         if matches!(failure, Failure::Call(..)) {
             return self.record_process_death(role, failure, None);
         }
@@ -590,9 +606,9 @@ impl Version {
     /// rollback.
     fn record_machine_fault(self: &Arc<Self>, failure: Failure) {
         self.record_failure(failure);
-        let mut record = self.record.lock();
-        record.restarts += 1;
-        record.recent.count_death(None);
+        let mut stats = self.stats.lock();
+        stats.restarts += 1;
+        stats.recent.count_death(None);
     }
 
     pub(crate) fn record_process_death(
@@ -606,11 +622,11 @@ impl Version {
         }
 
         self.record_failure(failure);
-        let mut record = self.record.lock();
-        record.restarts += 1;
-        record
-            .tallies(role, call)
-            .for_each(|tally| tally.count_death(call.and_then(|call| call.sender)));
+        let mut stats = self.stats.lock();
+        stats.restarts += 1;
+        for tally in stats.tallies(role, call) {
+            tally.count_death(call.and_then(|call| call.sender));
+        }
     }
 
     /// Logs each failure, and reports the first of its kind.
@@ -626,18 +642,18 @@ impl Version {
             }
         };
 
-        let identity = failure.grouping_key(&self.package);
-        let mut record = self.record.lock();
+        let grouping_key = failure.grouping_key(&self.package);
+        let mut stats = self.stats.lock();
         let component = match &failure {
             Failure::Call(_, thrown) => {
                 ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER))
             }
             Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => Resource::APP,
         };
-        record.errors.record(component, identity.clone());
+        stats.errors.record(component, grouping_key.clone());
 
-        let failures = &mut record.failures;
-        if let Some(reported) = failures.get(&identity) {
+        let failures = &mut stats.failures;
+        if let Some(reported) = failures.get(&grouping_key) {
             reported.repeats.add((self.shared.time_ms)());
         } else if failures.len() < CRASH_REPORTS_MAX
             && self
@@ -646,7 +662,7 @@ impl Version {
                 .try_send((Arc::clone(self), failure, self.shared.log.recent_entries()))
                 .is_ok()
         {
-            failures.insert(identity, ReportedFailure::default());
+            failures.insert(grouping_key, ReportedFailure::default());
         }
         self.shared
             .log
@@ -654,37 +670,37 @@ impl Version {
     }
 
     pub(crate) fn dependencies(&self) -> Dependencies {
-        let record = self.record.lock();
-        let redact = |error: RecentError| match record.failures.get(&error.reason) {
+        let stats = self.stats.lock();
+        let redact = |error: RecentError| match stats.failures.get(&error.reason) {
             Some(ReportedFailure { reason, .. }) => (!reason.is_empty()).then(|| RecentError {
                 reason: reason.clone(),
                 ..error
             }),
-            None => record
+            None => stats
                 .unreported
                 .contains_key(&error.reason)
                 .then_some(error),
         };
 
-        let mut errors = Vec::from_iter(record.errors.list().filter_map(redact));
+        let mut errors = Vec::from_iter(stats.errors.list().filter_map(redact));
         errors.extend(
             self.shared
                 .servers
                 .iter()
                 .flat_map(|servers| servers.recent_errors()),
         );
-        let uses = record
+        let uses = stats
             .uses
-            .with_declared(&self.package.manifest, record.exports.keys());
+            .with_declared(&self.package.manifest, stats.exports.keys());
         Dependencies {
             uses,
-            fills: record.uses.fills(),
+            fills: stats.uses.fills(),
             errors,
             obstacles: Vec::new(),
         }
     }
 
-    /// Counts a call that has got the stored result of its `once` key.
+    /// Counts a call that received the stored result of its `once` key.
     pub(crate) fn record_repeated_call(&self, export: &str) {
         self.shared.outcomes.add(
             &outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"),
@@ -692,22 +708,23 @@ impl Version {
         );
     }
 
-    /// Returns the reason for the call's failure.
+    /// Records that `export` has read a secret that is not set, and returns the reason for the
+    /// call's failure.
     fn record_missing_secret(&self, export: &str, name: &str) -> String {
         let reason = format!("{export} needs the secret `{name}`, which this site has not set");
         self.log("warn", &[&reason]);
 
-        let mut record = self.record.lock();
-        record.missing_secrets.insert(name.to_owned());
-        record
+        let mut stats = self.stats.lock();
+        stats.missing_secrets.insert(name.to_owned());
+        stats
             .errors
             .record(ResourceKind::Export.named(export), reason.clone());
-        record.count_unreported(reason.clone());
+        stats.count_unreported(reason.clone());
         reason
     }
 
     pub(crate) fn record_put(&self, export: &str, bucket: &str) {
-        self.record
+        self.stats
             .lock()
             .uses
             .record_put(&self.package.manifest, export, bucket);
@@ -737,7 +754,7 @@ impl Version {
 }
 
 /// Refuses every call in the queue, until the queue is closed.
-async fn refuse_all(queue: &Queue) {
+async fn refuse_all(queue: &CallReceiver) {
     loop {
         let Some(call) = queue.lock().await.recv().await else {
             return;

@@ -1,5 +1,5 @@
 //! Admits the users and visitors of the app's pages within their limits, and decides how long their
-//! streams stay open (ADR 51). `http::web` speaks to the browsers.
+//! streams stay open (ADR 51). `http::web` handles the browsers' HTTP requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,17 +25,19 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 
-/// The calls of one user or visitor in a second, at one node.
+/// The number of calls per second that one user or visitor may make at one node.
 pub const RATE: u32 = RATE_DEFAULT;
 const RATE_RETRY_DELAY: Duration = Duration::from_millis(250);
 const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// What the app may write for one user in an hour. People upload more than devices do.
+/// The number of bytes that the app may write for one user in an hour. People upload more than
+/// devices do.
 const USER_VOLUME: u64 = 1 << 30;
-/// The callers whose rates are remembered between their requests, in about 6 MiB.
+/// The number of callers whose rates are remembered between their requests. They take about 6 MiB.
 const SHARES_MAX: usize = 16_384;
 /// A stream ends after this time at the latest, so that the handler decides again.
 const STREAM_LIFETIME_S: u64 = 3600;
-/// Streams that were opened together end within this period.
+/// A stream's lifetime is shortened by a random time of up to this length, so that streams that
+/// were opened together do not end together.
 const STREAM_SPREAD_S: u64 = 900;
 
 pub struct Web {
@@ -87,18 +89,18 @@ impl Web {
 
     /// The pages of the version that runs on this node.
     pub fn pages(&self) -> Option<Arc<Pages>> {
-        self.host
-            .current
-            .borrow()
-            .pages
-            .clone()
-            .filter(|_| !self.host.is_held())
+        let pages = self.host.current.borrow().pages.clone()?;
+        if self.host.is_held() {
+            return None;
+        }
+        Some(pages)
     }
 
     /// Like [`Self::pages`], but first waits for a version that is loading. Another node may
     /// already serve its pages.
     pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
-        // Unlike a device's call, this does not ask the leader: anybody can send the request.
+        // Unlike a device's call, this does not query the leader, because anybody can send the
+        // request.
         self.control
             .state()
             .sections
@@ -129,19 +131,22 @@ impl Web {
 
         let mut waited = Duration::ZERO;
         while let Err(wait_s) = share.admit_request(RATE, volume) {
-            let _open = share
-                .take(Pool::Requests, 1)
-                .ok()
-                .filter(|_| waited < RATE_WAIT_MAX)
-                .ok_or(wait_s)?;
+            // A waiting call holds one of the caller's request slots, which bounds their number.
+            let Ok(_slot) = share.take(Pool::Requests, 1) else {
+                return Err(wait_s);
+            };
+            if waited >= RATE_WAIT_MAX {
+                return Err(wait_s);
+            }
+
             tokio::time::sleep(RATE_RETRY_DELAY).await;
             waited += RATE_RETRY_DELAY;
         }
         Ok(share)
     }
 
-    /// Whether the facts on which the handler has decided still hold. The stream checks the
-    /// credential itself.
+    /// Whether the conditions under which the handler made the grant still hold. The stream checks
+    /// the caller's credential itself.
     pub fn is_valid(&self, grant: &LiveGrant, caller: &Caller) -> bool {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups

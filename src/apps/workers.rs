@@ -28,7 +28,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
-/// If a machine dies, other machines can take its jobs after this time.
+/// The length of a job's lease. If a machine dies, other machines can take its jobs after this
+/// time.
 const LEASE_DURATION: Duration = Duration::from_secs(20);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -37,7 +38,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum and maximum retry delay after Ringfort or a server has refused one of a job's
 /// requests.
 const REFUSAL_DELAY_RANGE_MS: [u64; 2] = [1_000, 30_000];
-/// Keeps a worker from racing through a backlog that cannot run.
+/// The pause after a deferred job, which keeps a worker from racing through a backlog that cannot
+/// run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
 
 pub struct Workers {
@@ -48,10 +50,10 @@ pub struct Workers {
     host: Arc<Host>,
     /// Each running job holds a read lock, so that shutdown can wait for all jobs by taking the
     /// write lock.
-    busy: tokio::sync::RwLock<()>,
+    running_jobs: tokio::sync::RwLock<()>,
 }
 
-/// A job, with the time at which its worker asked for it.
+/// A job, with the time at which its worker requested it.
 type TakenJob = (JobView, std::time::Instant);
 
 fn take_options() -> TakeOptions {
@@ -68,13 +70,13 @@ fn take_options() -> TakeOptions {
 /// Converts an outcome to a report for the queue. The error text is stored only in the job, so it
 /// needs no redaction.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
-    let [least_ms, most_ms] = REFUSAL_DELAY_RANGE_MS;
+    let [min_ms, max_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {
         Ok(()) => Report::Done,
         Err(AttemptError::Failed(error)) => Report::Charge { error },
         Err(AttemptError::Interrupted(reason)) => Report::Defer {
             reason: reason.to_owned(),
-            delay_ms: least_ms,
+            delay_ms: min_ms,
         },
         Err(AttemptError::Refused(reason)) => {
             // A refusal does not raise the job's try count, so the back-off grows with the job's
@@ -83,7 +85,7 @@ fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u
                 time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer {
                 reason,
-                delay_ms: (age_ms / 10).clamp(least_ms, most_ms),
+                delay_ms: (age_ms / 10).clamp(min_ms, max_ms),
             }
         }
     }
@@ -97,15 +99,15 @@ impl Workers {
             stopping: runtime.stopping.clone(),
             queues,
             host,
-            busy: Default::default(),
+            running_jobs: Default::default(),
         }
     }
 
     /// Starts the workers that the manifest declares. A worker outlives a deployment, so that its
     /// job can finish, and idles while the current manifest does not need it.
     pub async fn run(self: Arc<Self>) {
-        let mut switched = self.host.current.subscribe();
-        let mut started = BTreeMap::<_, JoinHandle<()>>::new();
+        let mut version_changes = self.host.current.subscribe();
+        let mut worker_tasks = BTreeMap::<_, JoinHandle<()>>::new();
         let mut dead_job_tasks = BTreeMap::<_, JoinHandle<()>>::new();
         loop {
             for (name, queue) in self
@@ -128,7 +130,7 @@ impl Workers {
                 for index in 0..queue.worker_settings().map_or(0, |it| it.at_once) {
                     let this = Arc::clone(&self);
                     let name = name.clone();
-                    let entry = started.entry((name.clone(), index));
+                    let entry = worker_tasks.entry((name.clone(), index));
                     entry.or_insert_with(|| {
                         worker::keep("queue worker", move || {
                             Arc::clone(&this).run_worker(name.clone(), index)
@@ -139,7 +141,7 @@ impl Workers {
 
             tokio::select! {
                 () = self.stopping.begun() => return,
-                _ = switched.changed() => {}
+                _ = version_changes.changed() => {}
             }
         }
     }
@@ -147,7 +149,7 @@ impl Workers {
     /// Lets running jobs report before this node stops.
     pub async fn finish_jobs(&self) {
         let _leases_expire_on_timeout =
-            timeout(STOP_TIMEOUT + RETRY_DELAY, self.busy.write()).await;
+            timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
     }
 
     fn worker_settings(&self, name: &str) -> Option<WorkerSettings> {
@@ -159,25 +161,25 @@ impl Workers {
             .worker_settings()
     }
 
-    fn is_wanted(&self, name: &str, index: usize) -> bool {
+    fn is_worker_needed(&self, name: &str, index: usize) -> bool {
         self.worker_settings(name)
             .is_some_and(|it| index < it.at_once)
     }
 
     async fn run_worker(self: Arc<Self>, name: String, index: usize) {
-        let mut switched = self.host.current.subscribe();
+        let mut version_changes = self.host.current.subscribe();
         while !self.stopping.has_begun() {
-            switched.mark_unchanged();
-            let is_wanted = self.is_wanted(&name, index);
+            version_changes.mark_unchanged();
+            let is_worker_needed = self.is_worker_needed(&name, index);
             let end = async {
                 tokio::select! {
                     () = self.stopping.begun() => {}
-                    _ = switched.changed() => {}
-                    () = sleep(LONG_POLL_TIMEOUT), if is_wanted => {}
+                    _ = version_changes.changed() => {}
+                    () = sleep(LONG_POLL_TIMEOUT), if is_worker_needed => {}
                 }
             };
 
-            if !is_wanted {
+            if !is_worker_needed {
                 end.await;
             } else if let Err(error) = Box::pin(self.process_jobs(&name, index, end)).await {
                 tracing::debug!(%error, "the app cannot work on a queue now");
@@ -223,7 +225,7 @@ impl Workers {
         }
 
         let Some(job) = jobs.pop() else { return Ok(()) };
-        let _busy = self.busy.read().await;
+        let _running = self.running_jobs.read().await;
         let mut next = Some((job, options.began));
         while let Some(taken) = next {
             next = Box::pin(self.process_job(name, index, &queue, taken)).await?;
@@ -237,14 +239,15 @@ impl Workers {
         name: &str,
         index: usize,
         queue: &Queue,
-        (mut job, asked): TakenJob,
+        (mut job, requested_at): TakenJob,
     ) -> Result<Option<TakenJob>, NodeError> {
         let receipt = job
             .receipt
             .take()
             .and_then(|it| Receipt::parse(&it))
             .ok_or(NodeError::Unknown)?;
-        let latest_start = asked + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
+        let latest_start =
+            requested_at + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
         if let Some(wait) = job
             .device
@@ -280,7 +283,9 @@ impl Workers {
             }
         };
 
-        if let Some(device) = job.device.filter(|_| attempt::is_charged(&outcome)) {
+        if let Some(device) = job.device
+            && attempt::is_charged(&outcome)
+        {
             self.queues.charge_run(queue, &run, device);
         }
         if outcome.is_err()
@@ -300,7 +305,7 @@ impl Workers {
         let is_open = self.control.view().check_open(name).is_ok();
         if !is_deferred
             && is_open
-            && self.is_wanted(name, index)
+            && self.is_worker_needed(name, index)
             && !self.is_on_standby()
             && !self.stopping.has_begun()
         {
@@ -329,9 +334,9 @@ impl Workers {
         queue: &Queue,
         receipt: &Receipt,
         report: Report,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<(), NodeError> {
-        let repeat = async {
+        let retry = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
                     ended @ (Ok(())
@@ -346,7 +351,7 @@ impl Workers {
                 }
             }
         };
-        timeout_at(until, repeat)
+        timeout_at(deadline, retry)
             .await
             .unwrap_or(Err(NodeError::Unknown))
     }
@@ -356,10 +361,10 @@ impl Workers {
         let mut extended = Instant::now();
         loop {
             sleep(LEASE_DURATION / 4).await;
-            let until =
+            let deadline =
                 std::mem::replace(&mut extended, Instant::now()) + LEASE_DURATION - RETRY_DELAY;
             if self
-                .report(queue, receipt, Report::Extend { lease_ms: None }, until)
+                .report(queue, receipt, Report::Extend { lease_ms: None }, deadline)
                 .await
                 .is_err()
             {

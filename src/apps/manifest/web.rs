@@ -12,20 +12,21 @@ pub const RESERVED_PREFIX: &str = "/_ringfort/";
 const PATHS_MAX: usize = 64;
 const POLICY_BYTES_MAX: usize = 4096;
 
-/// Scripts come only from the package. Bundlers inline small images and fonts, and many components
-/// inject styles.
+/// The default `Content-Security-Policy` allows scripts only from the package. It allows inline
+/// images, fonts and styles, because bundlers inline small files and many components inject styles.
 const POLICY_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
     font-src 'self' data:; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'self'; frame-ancestors 'none'";
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct WebSection {
-    /// `None` if the handler renders all pages.
+    /// The directory of the static files, or `None` if the handler renders all pages.
     pub dir: Option<String>,
-    /// An entry with a final slash is a prefix, and any other is one path.
+    /// The paths that need no sign-in. An entry with a final slash is a prefix, and any other entry
+    /// is one exact path.
     pub public: Vec<String>,
-    /// The paths of the handler that devices may call, in the same form. A package of 0.5.0 has
-    /// none, and admits them to all.
+    /// The handler's paths that devices may call, in the same form as `public`. If the list is
+    /// absent, as in packages of release 0.5.0, devices may call every path.
     pub devices: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
 }
@@ -123,8 +124,8 @@ impl Manifest {
     }
 }
 
-/// What a switch from `current` to `next` would open, as the rest of a sentence that begins with
-/// "which".
+/// Describes a path that a switch from `current` to `next` would open to visitors or devices. The
+/// text completes a sentence that begins with "which".
 pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
     let public = next
@@ -138,12 +139,12 @@ pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String>
     }
 }
 
-/// The paths that `next` lets devices call, and `current` keeps from them.
+/// The paths that devices may call under `next`, but not under `current`.
 pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest) -> Vec<&'m str> {
-    let Some(closed) = &current.web else {
+    let Some(current_web) = &current.web else {
         return Vec::new();
     };
-    let Some(known) = &closed.devices else {
+    let Some(current_paths) = &current_web.devices else {
         return Vec::new();
     };
     let paths = match next.web.as_ref().and_then(|web| web.devices.as_ref()) {
@@ -152,8 +153,9 @@ pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest
         None => vec!["/app/"],
     };
 
-    let is_open =
-        |path: &str| known.iter().any(|entry| matches(entry, path)) || closed.is_public(path);
+    let is_open = |path: &str| {
+        current_paths.iter().any(|entry| matches(entry, path)) || current_web.is_public(path)
+    };
     paths.into_iter().filter(|path| !is_open(path)).collect()
 }
 
@@ -161,17 +163,17 @@ pub fn is_handler_path(path: &str) -> bool {
     path == "/app" || path.starts_with("/app/")
 }
 
-/// The one spelling of a path that both the access check and the handler see (RFC 3986 §6.2.2.2).
-/// `None` for a path that a router could resolve to another one.
+/// Returns the canonical form of a path, which both the access check and the handler see (RFC 3986
+/// §6.2.2.2). Returns `None` for a path that a router could resolve to another one.
 pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     // An app may decode a parameter that its router has decoded already.
-    let once = percent_decode_str(path).decode_utf8().ok()?;
-    let twice = percent_decode_str(&once).decode_utf8_lossy();
-    let has_dot_segment = twice
+    let decoded_once = percent_decode_str(path).decode_utf8().ok()?;
+    let decoded_twice = percent_decode_str(&decoded_once).decode_utf8_lossy();
+    let has_dot_segment = decoded_twice
         .split(['/', '\\', ';'])
         .any(|segment| matches!(segment.trim(), "." | ".."));
     let is_ambiguous =
-        path.contains("//") || path.contains('\\') || once.contains(char::is_control);
+        path.contains("//") || path.contains('\\') || decoded_once.contains(char::is_control);
     if !path.starts_with('/') || has_dot_segment || is_ambiguous {
         return None;
     }
@@ -182,9 +184,11 @@ pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
     let mut normal = first.to_owned();
     for escape in escapes.split('%') {
         let (digits, rest) = escape.split_at_checked(2)?;
-        let byte = u8::from_str_radix(digits, 16)
-            .ok()
-            .filter(|_| !digits.starts_with('+'))?;
+        // `from_str_radix` accepts a leading plus sign, which is not a valid escape.
+        if digits.starts_with('+') {
+            return None;
+        }
+        let byte = u8::from_str_radix(digits, 16).ok()?;
         if is_unreserved(byte) {
             normal.push(byte.into());
         } else {

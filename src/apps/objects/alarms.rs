@@ -52,10 +52,9 @@ impl Objects {
             tick::next(COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
             if let Ok(raised) = self.raised_alarms().await {
-                raised
-                    .iter()
-                    .filter(|it| it.alarm == STUCK_ALARM)
-                    .for_each(|stuck| self.retry_stuck(stuck));
+                for stuck in raised.iter().filter(|it| it.alarm == STUCK_ALARM) {
+                    self.retry_stuck(stuck);
+                }
                 *self.alarms.lock() = raised
                     .into_iter()
                     .map(|it| ((it.class, it.alarm), it.ids.len()))
@@ -81,6 +80,7 @@ impl Objects {
         let Some(package) = self.host.package() else {
             return Ok(raised);
         };
+
         for (class, declared) in &package.manifest.objects {
             if !self.has_class_indexes(&package.manifest, &declared.bucket)
                 || self
@@ -148,15 +148,15 @@ impl Objects {
 
     fn has_class_indexes(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
-        let both = state
+        let indexes = state
             .buckets
             .get(bucket)
             .map(|it| &state.schema(it.id).indexes)
             .zip(manifest.indexes.get(bucket));
-        both.is_some_and(|(has, needs)| {
+        indexes.is_some_and(|(existing, required)| {
             [due::FIELD, ALARMS_INDEX]
                 .into_iter()
-                .all(|name| has.get(name) == needs.get(name))
+                .all(|name| existing.get(name) == required.get(name))
         })
     }
 
@@ -291,10 +291,11 @@ impl Subsystem for Objects {
             raise_delay_ms: ALARM_GRACE_MS,
             ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do)
         };
-        Vec::from_iter(
-            (self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held())
-                .then(finding),
-        )
+        if self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held() {
+            vec![finding()]
+        } else {
+            Vec::new()
+        }
     }
 
     fn findings(&self) -> Vec<Finding> {

@@ -23,14 +23,15 @@ impl Objects {
         object: &ResolvedObject,
         row: &Row,
     ) -> Result<Option<(Blob, String)>, ObjectError> {
-        let objects = object.key.bucket();
+        let objects_bucket = object.key.bucket();
 
         // Another node may have added the bucket a moment ago.
-        if row.archive.is_some() && self.control.state().archives_of(objects).is_none() {
+        if row.archive.is_some() && self.control.state().archives_of(objects_bucket).is_none() {
             Box::pin(self.control.group.catch_up())
                 .await
                 .map_err(unavailable)?;
         }
+
         let Some(key) = self
             .control
             .state()
@@ -50,8 +51,8 @@ impl Objects {
         Ok(value.and_then(|value| Some((value.live(0)?.1.clone(), etag(value.dot)))))
     }
 
-    /// Returns the new ETag. Without one the keys stay in the row, and the object's next call tries
-    /// again.
+    /// Writes the object's archive and returns its new ETag. `None` means that the write did not
+    /// succeed: the keys stay in the row, and the object's next call tries again.
     pub(super) async fn write_archive(
         &self,
         object: &ResolvedObject,
@@ -64,7 +65,7 @@ impl Objects {
             return None;
         };
 
-        let written = async {
+        let write = async {
             let update = self
                 .keys
                 .update_of(archives, &key, action, WriteOptions::default())?;
@@ -78,7 +79,7 @@ impl Objects {
                 )
                 .await
         };
-        match written.await {
+        match write.await {
             Ok((_, etag)) => Some(etag),
             Err(error) => {
                 tracing::debug!(%error, "an object's keys were not archived");
@@ -87,11 +88,12 @@ impl Objects {
         }
     }
 
-    /// Adds the bucket in the background, so that no call waits for the control group.
-    fn propose_archives(&self, objects: BucketId) {
-        let command = Command::App(AppCommand::StartArchives(objects));
+    /// Proposes the bucket for archives in the background, so that no call waits for the control
+    /// group.
+    fn propose_archives(&self, objects_bucket: BucketId) {
+        let command = Command::App(AppCommand::StartArchives(objects_bucket));
         let state = self.control.state();
-        if state.level() < command.level() || state.archives_of(objects).is_some() {
+        if state.level() < command.level() || state.archives_of(objects_bucket).is_some() {
             return;
         }
         let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else {

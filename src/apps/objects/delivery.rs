@@ -20,7 +20,8 @@ use ringfort_proto::kv::strong::operation::etag;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The rounds of a put whose key other writers keep changing. After that it waits in the backlog.
+/// The number of attempts for a put whose key other writers keep changing. After the last one, the
+/// put stays in the object's row for a later delivery.
 const PUT_TRIES: usize = 8;
 /// The delivery retry interval while a single bucket is restored. It is fixed, because such a
 /// restore does not record its start time.
@@ -86,16 +87,16 @@ impl Objects {
                 .push((index, put));
         }
 
-        let arrived = &Mutex::new(BTreeSet::new());
+        let delivered = &Mutex::new(BTreeSet::new());
         let sequences = sequences.values().map(|sequence| async move {
             for (index, put) in sequence {
                 self.deliver(object, turn, (*index, put)).await?;
-                arrived.lock().insert(*index);
+                delivered.lock().insert(*index);
             }
             Ok(())
         });
         let outcome = join_all(sequences).await.into_iter().collect();
-        (std::mem::take(&mut arrived.lock()), outcome)
+        (std::mem::take(&mut delivered.lock()), outcome)
     }
 
     async fn deliver(
@@ -112,6 +113,7 @@ impl Objects {
             ..
         } = put;
         let manifest = &object.package.manifest;
+
         // A client with write access could forge a row, so deliver only to buckets that some
         // version of the app was allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
@@ -163,7 +165,8 @@ impl Objects {
             .map_err(without_outcome)
     }
 
-    /// Follows the steps of [`ringfort_proto::app::put_order`].
+    /// Writes a put so that it does not replace a newer value, following the steps of
+    /// [`ringfort_proto::app::put_order`].
     async fn put_in_order(
         &self,
         object: &ResolvedObject,
@@ -182,6 +185,7 @@ impl Objects {
             if_older_than: Some(stamp),
             ..WriteOptions::default()
         };
+
         let view = self.control.view();
         if view.state.level() < Level::FOUR {
             return write(WriteOptions::default()).await;
@@ -212,7 +216,8 @@ impl Objects {
             let now_ms = self.keys.stamp_ms(&view, bucket.id);
             let is_superseded = match (commit, top) {
                 (Some(commit), Some((stamp, _))) => commit.is_superseded_by(stamp, now_ms),
-                // A read shows no deletion of a strong key, but the condition has met it.
+                // A read does not show the tombstone of a strong key, but the write's condition has
+                // failed on it.
                 _ => is_refused,
             };
             let is_own = |object: &Object| {
@@ -241,14 +246,15 @@ impl Objects {
         Err(NodeError::Busy)
     }
 
-    /// Fixes the order of a method's puts. A bucket that a restore keeps closed has yet to get its
-    /// values.
+    /// Stamps a method's puts, which fixes their order. A put into a bucket that a restore keeps
+    /// closed gets no stamp, because the bucket has not received its restored values yet.
     pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
         let view = self.control.view();
-        for put in puts
-            .iter_mut()
-            .filter(|put| put.job.is_none() && view.state.level() >= Level::FOUR)
-        {
+        if view.state.level() < Level::FOUR {
+            return;
+        }
+
+        for put in puts.iter_mut().filter(|put| put.job.is_none()) {
             let Ok(bucket) = view
                 .check_open(&put.bucket)
                 .and_then(|()| view.named(&put.bucket))
@@ -256,7 +262,8 @@ impl Objects {
                 continue;
             };
 
-            // An object can commit several times in a millisecond.
+            // An object can commit several times in a millisecond, so the stamp's lower 16 bits
+            // count the puts within it.
             let now = Stamp::after(self.keys.stamp_ms(&view, bucket.id), None);
             let mut last = self.last_put_stamp.lock();
             *last = if last.0 >> 16 == now.0 >> 16 {

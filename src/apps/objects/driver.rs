@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::delivery::content_of;
 use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
-use crate::call::{CallError, Outcome, Work};
+use crate::call::{CallError, CallOutcome, Work};
 use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::queues::UNCHARGED_ROW_BYTES;
@@ -41,7 +41,7 @@ const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
 
 /// The input of a method call, as `prelude/object.js` reads it.
 #[derive(Serialize)]
-struct Input<'i> {
+struct MethodInput<'i> {
     class: &'i str,
     id: &'i str,
     method: &'i str,
@@ -107,10 +107,9 @@ fn prepare_jobs(
 /// Records which buckets and queues a method fills, for the diagnostics.
 fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, String>) {
     if let (Ok(change), Some(version)) = (change, &object.current.version) {
-        change
-            .out
-            .iter()
-            .for_each(|put| version.record_put(export, &put.bucket));
+        for put in &change.out {
+            version.record_put(export, &put.bucket);
+        }
     }
 }
 
@@ -138,17 +137,19 @@ impl Objects {
         reply: oneshot::Sender<ObjectResponse>,
     ) {
         let mut reply = Some(reply);
-        let mut answer = |answer: ObjectResponse| {
-            if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
+        let mut respond = |response: ObjectResponse| {
+            if let Err(ObjectError::Refused(Refusal::Threw(error))) = &response {
                 self.host
                     .objects
                     .record_failure(call, error, self.cluster.time_ms());
             }
-            let _caller_left = reply.take().map(|reply| reply.send(answer));
+            if let Some(reply) = reply.take() {
+                let _caller_left = reply.send(response);
+            }
         };
 
-        if let Err(error) = self.run_turn_steps(call, job, began, &mut answer).await {
-            answer(Err(error));
+        if let Err(error) = self.run_turn_steps(call, job, began, &mut respond).await {
+            respond(Err(error));
         }
     }
 
@@ -157,7 +158,7 @@ impl Objects {
         call: &ObjectCall,
         job: Option<RunningJob>,
         began: Instant,
-        answer: &mut impl FnMut(ObjectResponse),
+        respond: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
         let object = self.resolve(&call.class, &call.id)?;
         self.cluster.wait_for_time().await.map_err(unavailable)?;
@@ -168,7 +169,7 @@ impl Objects {
             .with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
-        let mut just_read = None;
+        let mut prefetched_row = None;
         let mut has_run = false;
         loop {
             has_run |= matches!(step, Step::Run { .. });
@@ -176,7 +177,7 @@ impl Objects {
                 if result.is_ok() && !has_run {
                     record_repeat(&object, call);
                 }
-                answer(
+                respond(
                     result
                         .map(|json| CallOutput {
                             result: json.get().to_owned(),
@@ -195,7 +196,7 @@ impl Objects {
                     return Err(unavailable("the call timed out"));
                 }
                 Step::Read | Step::Confirm => {
-                    let value = match just_read.take() {
+                    let value = match prefetched_row.take() {
                         Some(value) => value,
                         None => self.read_row(&object, call).await?,
                     };
@@ -213,14 +214,14 @@ impl Objects {
                 }
                 Step::Run { wake_at } => {
                     let Some(outcome) = self
-                        .run_method(&object, call, &turn, wake_at, &mut just_read)
+                        .run_method(&object, call, &turn, wake_at, &mut prefetched_row)
                         .await?
                     else {
                         step = Step::Read;
                         continue;
                     };
-                    // The method has had no effect yet. Its write would pass if the later calls had
-                    // changed nothing.
+                    // The method has had no effect yet. The write's condition alone would not stop
+                    // it if the later calls had left the row unchanged.
                     if self.may_be_overtaken(call, began) {
                         return Err(unavailable("its machine was frozen"));
                     }
@@ -249,8 +250,8 @@ impl Objects {
         }
     }
 
-    /// Whether this process has stood still since the call arrived. Its caller may have given up,
-    /// and made later calls on another node, after which this one must not commit.
+    /// Whether this process was frozen after the call arrived. The caller may then have timed out
+    /// and made later calls on another node, after which this call must not commit.
     fn may_be_overtaken(&self, call: &ObjectCall, began: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::stood_still_within(began.elapsed()).is_zero()
@@ -349,7 +350,7 @@ impl Objects {
         call: &ObjectCall,
         turn: &Turn,
         wake_at: Option<u64>,
-        just_read: &mut Option<Option<Sibling>>,
+        prefetched_row: &mut Option<Option<Sibling>>,
     ) -> Result<Option<Result<Change, String>>, ObjectError> {
         let row = turn.row();
         let ObjectCall {
@@ -361,7 +362,7 @@ impl Objects {
         } = call;
         let method = trigger.method();
         let export = format!("{class}.{method}");
-        let exists = object
+        let method_exists = object
             .current
             .version
             .as_ref()
@@ -369,7 +370,7 @@ impl Objects {
             .is_some_and(|all| all.contains(&export));
 
         let time = self.cluster.time_or_own();
-        let mut input = Input {
+        let mut input = MethodInput {
             class,
             id,
             method,
@@ -387,8 +388,8 @@ impl Objects {
                 .host
                 .objects
                 .record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
-            Trigger::Wake if exists => {}
-            Trigger::Call { argument, once, .. } if exists && method != "wake" => {
+            Trigger::Wake if method_exists => {}
+            Trigger::Call { argument, once, .. } if method_exists && method != "wake" => {
                 input.argument = argument
                     .as_deref()
                     .map(serde_json::from_str)
@@ -413,6 +414,7 @@ impl Objects {
             .inputs
             .acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0))
             .await;
+
         let run = || {
             let work = Work::Method {
                 export: export.clone(),
@@ -431,7 +433,7 @@ impl Objects {
         };
 
         let outcome = self
-            .confirm_failure(object, call, turn, outcome, just_read)
+            .confirm_failure(object, call, turn, outcome, prefetched_row)
             .await?;
 
         let change = self.interpret_outcome(call, outcome, &input, time)?;
@@ -442,19 +444,19 @@ impl Objects {
     }
 
     /// Checks whether a speculative method failed on the current row. Leaves that row in
-    /// `just_read` for the next step.
+    /// `prefetched_row` for the next step.
     async fn confirm_failure(
         &self,
         object: &ResolvedObject,
         call: &ObjectCall,
         turn: &Turn,
-        outcome: Outcome,
-        just_read: &mut Option<Option<Sibling>>,
-    ) -> Result<Outcome, ObjectError> {
+        outcome: CallOutcome,
+        prefetched_row: &mut Option<Option<Sibling>>,
+    ) -> Result<CallOutcome, ObjectError> {
         let Err(CallError::Unconfirmed(failure)) = outcome else {
             return Ok(outcome);
         };
-        let value = just_read.insert(Box::pin(self.read_row(object, call)).await?);
+        let value = prefetched_row.insert(Box::pin(self.read_row(object, call)).await?);
         let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
 
         Ok(Err(match &object.current.version {
@@ -467,8 +469,8 @@ impl Objects {
     fn interpret_outcome(
         &self,
         call: &ObjectCall,
-        outcome: Outcome,
-        input: &Input<'_>,
+        outcome: CallOutcome,
+        input: &MethodInput<'_>,
         time: ClusterTime,
     ) -> Result<Option<Result<Change, String>>, ObjectError> {
         let result = match outcome.map(http::Response::into_body) {
@@ -538,6 +540,7 @@ impl Objects {
         {
             return Err(unavailable(NodeError::ClockDisputed));
         }
+
         self.stamp_puts(&mut change.out);
         if change.wake_at.is_some() {
             change.seed = Some(Tag(draw()));
@@ -548,6 +551,7 @@ impl Objects {
         }))
     }
 
+    /// Writes the object's row, and returns its new ETag.
     async fn write(
         &self,
         object: &ResolvedObject,
@@ -562,21 +566,21 @@ impl Objects {
             action,
             WriteOptions::default(),
         )?;
+
         // The cleanup write after the response ignores a full change log. Otherwise delivered puts
         // would stay in the row and be delivered again and again.
         if !turn.is_answered() {
             self.keys.check_log_of(&object.key)?;
         }
-        Ok(self
+
+        let update = Update {
+            condition,
+            ..update
+        };
+        let (_, etag) = self
             .keys
-            .write_strong_despite_a_full_log(
-                &object.key,
-                Update {
-                    condition,
-                    ..update
-                },
-            )
-            .await?
-            .1)
+            .write_strong_despite_a_full_log(&object.key, update)
+            .await?;
+        Ok(etag)
     }
 }

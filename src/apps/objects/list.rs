@@ -12,13 +12,13 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-/// The most objects with one alarm that a list of devices finds.
+/// The maximum number of objects per class and alarm that the list of devices searches.
 pub const ALARMED_MAX: usize = 1000;
 
 /// Which ids of a class are listed.
 pub enum IdSearch<'a> {
     Prefix(&'a str),
-    /// Reads all ids.
+    /// Matches ids that contain the phrase. This scans all ids of the class.
     Phrase(Phrase),
 }
 
@@ -29,7 +29,7 @@ pub struct ListedObject {
 }
 
 impl Objects {
-    /// The stored row. That of an absent object has no state.
+    /// Reads an object's row. An object that does not exist yields a row without state.
     pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<Row, NodeError> {
         let value = self
             .keys

@@ -35,10 +35,10 @@ impl Objects {
                 finder.run(|key| Arc::clone(&self).fire_timer(class.clone(), key.clone()))
             }));
             tokio::select! {
-            () = self.stopping.begun() => return,
-            () = self.wait_for_class_change(&classes) => {}
-            _ = searches, if !classes.is_empty() => {}
-            () = Box::pin(self.keep_counting_alarms()), if !classes.is_empty() => {}
+                () = self.stopping.begun() => return,
+                () = self.wait_for_class_change(&classes) => {}
+                _ = searches, if !classes.is_empty() => {}
+                () = Box::pin(self.keep_counting_alarms()), if !classes.is_empty() => {}
             }
         }
     }
@@ -59,12 +59,12 @@ impl Objects {
     }
 
     async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
-        let mut moved = self.control.watch_index();
-        let mut switched = self.host.current.subscribe();
+        let mut state_changes = self.control.watch_index();
+        let mut version_changes = self.host.current.subscribe();
         while self.available_classes() == *classes {
             tokio::select! {
-            _ = moved.changed() => {}
-            _ = switched.changed() => {}
+                _ = state_changes.changed() => {}
+                _ = version_changes.changed() => {}
             }
         }
     }
@@ -74,19 +74,15 @@ impl Objects {
         // Each object counts as its own sender, so that a single failing object, like a single
         // device, causes no rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
-        match self
-            .route(
-                &key,
-                &Arc::new(ObjectCall {
-                    class,
-                    id,
-                    trigger: Trigger::Timer,
-                    sender,
-                    once_scope: None,
-                }),
-            )
-            .await
-        {
+        let call = Arc::new(ObjectCall {
+            class,
+            id,
+            trigger: Trigger::Timer,
+            sender,
+            once_scope: None,
+        });
+
+        match self.route(&key, &call).await {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }

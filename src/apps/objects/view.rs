@@ -57,9 +57,9 @@ impl Objects {
             .cluster
             .ask_all(request, DIAGNOSIS_TIMEOUT, local)
             .await;
-        let timer_failure = row.failure.map(|it| ObjectFailure {
-            at: time::rfc3339(it.at),
-            error: it.error,
+        let timer_failure = row.failure.map(|failure| ObjectFailure {
+            at: time::rfc3339(failure.at),
+            error: failure.error,
         });
 
         // Delivered puts stay in the row for a moment, so report puts as undelivered only after a

@@ -3,19 +3,20 @@
 
 use super::WITHHELD;
 
-/// How far the start of a `throw` may lie before its frame, which points at the last argument.
+/// How many bytes before its stack frame a `throw` may start. The frame points at the last
+/// argument.
 const STATEMENT_BYTES_MAX: usize = 400;
 
-/// The message of the error that is created just before `offset`, with its variable parts withheld.
-/// `None` if the code there has no literal that fits `message`.
-pub(super) fn near(code: &str, offset: usize, message: &str) -> Option<String> {
+/// Returns the message of the error that is created just before `offset`, with its variable parts
+/// withheld. Returns `None` if the code has no literal at that position that matches `message`.
+pub(super) fn find_near(code: &str, offset: usize, message: &str) -> Option<String> {
     let start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
     let before = code.get(start..code.floor_char_boundary(offset))?;
     let statement = code.get(start + before.rfind("throw ").max(before.rfind("Error("))?..)?;
 
     let (_callee, arguments) = statement.split_once('(')?;
     let parts = constant_parts(arguments.trim_start())?;
-    (parts.iter().any(|part| !part.is_empty()) && fits(message, &parts))
+    (parts.iter().any(|part| !part.is_empty()) && matches_parts(message, &parts))
         .then(|| parts.join(WITHHELD))
 }
 
@@ -52,7 +53,7 @@ fn constant_parts(code: &str) -> Option<Vec<String>> {
 }
 
 /// Whether the message begins with the first part, and has the others in order.
-fn fits(message: &str, parts: &[String]) -> bool {
+fn matches_parts(message: &str, parts: &[String]) -> bool {
     let Some((first, others)) = parts.split_first() else {
         return false;
     };
@@ -97,7 +98,7 @@ mod tests {
         ] {
             let code = format!("if (a) throw new Error('other ' + id); {statement}");
             assert_eq!(
-                super::near(&code, code.rfind("id").unwrap(), message).as_deref(),
+                super::find_near(&code, code.rfind("id").unwrap(), message).as_deref(),
                 public,
                 "{statement}"
             );

@@ -5,6 +5,8 @@
 //! response to it that is not the app's fault. A job is abandoned once its caller has stopped
 //! waiting for it.
 
+mod failed_calls;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,22 +26,21 @@ use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
-use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
+use crate::call::{Call, CallError, CallOutcome, Role};
 use crate::failure::{Failure, NativeStack};
 use crate::messages::ServerFailure;
 use crate::secrets::{Mask, SecretValues};
-use crate::version::{Queue, Version};
+use crate::version::{CallReceiver, Version};
 use crate::{messages, served};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
-    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ThrownError,
-    ToEngine, ToNode,
+    self, CALL_TIMEOUT, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ToEngine, ToNode,
 };
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// The most concurrent calls in one process. This is twice the number that may wait for one stored
-/// object.
+/// The maximum number of concurrent calls in one process. This is twice the number that may wait
+/// for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_NESTED_REQUESTS_MAX: usize = NESTED_REQUESTS_MAX[0]
     + NESTED_REQUESTS_MAX[1]
@@ -49,15 +50,15 @@ const SIGKILL: i32 = 9;
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
-const TICK: Duration = Duration::from_secs(2);
+const TICK_INTERVAL: Duration = Duration::from_secs(2);
 /// A busy process that sends nothing for more than this many ticks is killed, because a healthy
 /// engine times its calls out itself. Counting ticks instead of elapsed time avoids blaming the app
 /// for a frozen machine.
-const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK.as_secs() + 1;
+const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK_INTERVAL.as_secs() + 1;
 /// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far
 /// longer in wall time.
-const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK.as_secs();
-const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK);
+const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK_INTERVAL.as_secs();
+const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK_INTERVAL);
 
 pub(crate) struct Process {
     version: Arc<Version>,
@@ -73,7 +74,7 @@ pub(crate) struct Process {
     /// The end offset of each unsent reply in `output`. These replies count towards the request
     /// limit, because a process that does not read could otherwise exhaust the node's memory.
     reply_ends: Vec<usize>,
-    phase: Phase,
+    phase: ProcessPhase,
     ticks: Interval,
     silent_ticks: u64,
     /// The wall clock offset that was last sent to the process; see [`time::move_wall`].
@@ -81,9 +82,11 @@ pub(crate) struct Process {
     /// The secrets that were last sent to the process.
     secrets: SecretValues,
     mask: Mask,
-    /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
+    /// Whether the process has cancelled a job. That job may have left memory or a lock behind, so
+    /// new jobs go to a new process.
     has_cancelled: bool,
-    /// False while too many replaced processes still finish their jobs.
+    /// Whether the process may be replaced now. It may not while too many replaced processes are
+    /// still finishing their jobs.
     is_replaceable: bool,
     /// The most recent obstacles, each with the number of the call that met it. Calls can share a
     /// promise, such as that of a sign-in, and then fail together.
@@ -116,7 +119,7 @@ struct OpenCall {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
+enum ProcessPhase {
     Loading,
     Serving,
     /// The process's version takes no more calls.
@@ -155,7 +158,8 @@ impl Process {
         let (child, socket) = spawn()
             .map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
 
-        let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
+        let mut ticks =
+            tokio::time::interval_at((time::mono() + TICK_INTERVAL).into(), TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut process = Self {
             version: Arc::clone(version),
@@ -169,7 +173,7 @@ impl Process {
             last_call: wire::LOAD_CALL_NUMBER,
             requests: FuturesUnordered::new(),
             reply_ends: Vec::new(),
-            phase: Phase::Loading,
+            phase: ProcessPhase::Loading,
             ticks,
             silent_ticks: 0,
             clock_moved_ms: 0,
@@ -181,7 +185,7 @@ impl Process {
             native_stack: None,
         };
 
-        while process.phase == Phase::Loading {
+        while process.phase == ProcessPhase::Loading {
             process.handle_next_event(None).await?;
         }
         Ok(process)
@@ -193,8 +197,12 @@ impl Process {
 
     /// Takes calls from the queue until the process must stop. Returns whether it needs a
     /// replacement.
-    pub(crate) async fn serve(&mut self, queue: &Queue, is_replaceable: impl Fn() -> bool) -> bool {
-        while self.phase == Phase::Serving {
+    pub(crate) async fn serve(
+        &mut self,
+        queue: &CallReceiver,
+        is_replaceable: impl Fn() -> bool,
+    ) -> bool {
+        while self.phase == ProcessPhase::Serving {
             self.is_replaceable = is_replaceable();
             if self.has_cancelled && self.is_replaceable {
                 break;
@@ -203,7 +211,7 @@ impl Process {
                 self.handle_process_loss(failure);
             }
         }
-        self.phase != Phase::Retired
+        self.phase != ProcessPhase::Retired
     }
 
     pub(crate) async fn run_once(mut self, call: Call) {
@@ -216,7 +224,7 @@ impl Process {
         let began = time::mono();
         while !self.calls.is_empty()
             && (began.elapsed() < DRAIN_TIMEOUT
-                || (self.role.runs_jobs() && self.phase != Phase::Broken))
+                || (self.role.runs_jobs() && self.phase != ProcessPhase::Broken))
         {
             if let Err(failure) = self.handle_next_event(None).await {
                 self.handle_process_loss(failure);
@@ -234,14 +242,16 @@ impl Process {
                 .calls
                 .values()
                 .filter_map(|open| open.call.work.attempt());
-            attempts.for_each(|attempt| attempt.was_killed.store(true, Ordering::Relaxed));
+            for attempt in attempts {
+                attempt.was_killed.store(true, Ordering::Relaxed);
+            }
         }
         self.mark_broken(failure, None);
         self.abandon_calls();
     }
 
     fn mark_broken(&mut self, failure: Failure, call: Option<u64>) {
-        if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
+        if std::mem::replace(&mut self.phase, ProcessPhase::Broken) != ProcessPhase::Broken {
             self.version.record_process_death(
                 self.role,
                 failure,
@@ -257,23 +267,28 @@ impl Process {
             ..
         } in std::mem::take(&mut self.calls).into_values()
         {
-            self.version.finish_call(
-                call,
-                Err(if may_have_written {
-                    CallError::Unknown
-                } else {
-                    CallError::Interrupted
-                }),
-                false,
-            );
+            let error = if may_have_written {
+                CallError::Unknown
+            } else {
+                CallError::Interrupted
+            };
+            self.version.finish_call(call, Err(error), false);
         }
     }
 
     /// Handles one event. An error means that the process is lost.
-    async fn handle_next_event(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
+    async fn handle_next_event(&mut self, queue: Option<&CallReceiver>) -> Result<(), Failure> {
         let free_slots = OPEN_CALLS_MAX - self.calls.len();
-        let mut new = Vec::new();
-        let take = async { Some(queue?.lock().await.recv_many(&mut new, free_slots).await) };
+        let mut new_calls = Vec::new();
+        let receive_calls = async {
+            Some(
+                queue?
+                    .lock()
+                    .await
+                    .recv_many(&mut new_calls, free_slots)
+                    .await,
+            )
+        };
         let unwritten = self.output.split_at(self.written).1;
         let (mut reader, mut writer) = self.socket.split();
         self.input.reserve(READ_BYTES);
@@ -282,12 +297,14 @@ impl Process {
         // batched into one write.
         tokio::select! {
             biased;
-            Some(count) = take, if free_slots > 0 => {
+            Some(count) = receive_calls, if free_slots > 0 => {
                 if count == 0 {
-                    self.phase = Phase::Retired;
+                    self.phase = ProcessPhase::Retired;
                 }
                 let now = time::mono();
-                new.into_iter().for_each(|call| self.send_call(call, now));
+                for call in new_calls {
+                    self.send_call(call, now);
+                }
             }
             Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
             written = writer.write(unwritten), if !unwritten.is_empty() => {
@@ -308,7 +325,8 @@ impl Process {
         self.input.shrink_to(BUFFER_BYTES_KEPT);
         self.output.shrink_to(BUFFER_BYTES_KEPT);
 
-        self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
+        self.silent_ticks +=
+            u64::from(self.phase == ProcessPhase::Loading || !self.calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
             for (&call, open) in &mut self.calls {
@@ -320,13 +338,12 @@ impl Process {
             wire::write(&mut self.output, &ToEngine::Ping);
         }
 
-        if self.silent_ticks
-            > if has_jobs {
-                JOB_SILENT_TICKS_MAX
-            } else {
-                SILENT_TICKS_MAX
-            }
-        {
+        let silent_ticks_max = if has_jobs {
+            JOB_SILENT_TICKS_MAX
+        } else {
+            SILENT_TICKS_MAX
+        };
+        if self.silent_ticks > silent_ticks_max {
             return Err(Failure::Process(
                 "its process stopped answering, and was killed".to_owned(),
             ));
@@ -338,9 +355,9 @@ impl Process {
         self.written += bytes;
         self.reply_ends.retain(|end| *end > self.written);
         if 2 * self.written >= self.output.len() {
-            self.reply_ends
-                .iter_mut()
-                .for_each(|end| *end -= self.written);
+            for end in &mut self.reply_ends {
+                *end -= self.written;
+            }
             self.output.drain(..std::mem::take(&mut self.written));
         }
     }
@@ -377,7 +394,9 @@ impl Process {
                 .into_iter()
                 .chain([&call])
                 .filter_map(|call| call.work.attempt());
-            attempts.for_each(|attempt| attempt.shared_process.store(true, Ordering::Relaxed));
+            for attempt in attempts {
+                attempt.shared_process.store(true, Ordering::Relaxed);
+            }
         }
 
         let by_ms = time::moved_ms();
@@ -426,11 +445,11 @@ impl Process {
         }
     }
 
-    /// A missing secret is the site's to fix, so it causes no rollback and uses none of a job's
-    /// tries.
+    /// Records that a call has read a declared secret that is not set. The site must fix that, so
+    /// it causes no rollback and uses none of a job's tries.
     fn handle_missing_secret(&mut self, call: u64, name: &str) {
         let is_declared = self.version.package.manifest.secrets.contains_key(name);
-        if let Some(open) = self.calls.get_mut(&call).filter(|_| is_declared) {
+        if is_declared && let Some(open) = self.calls.get_mut(&call) {
             let detail = self
                 .version
                 .record_missing_secret(open.call.work.export(), name);
@@ -466,6 +485,7 @@ impl Process {
         if let Some(open) = self.calls.get_mut(&call) {
             open.awaited_servers -= u32::from(is_to_server);
         }
+
         if let Some(obstacle) = Obstacle::from_response(response) {
             if self.obstacles.len() == OPEN_CALLS_MAX {
                 self.obstacles.pop_front();
@@ -502,7 +522,7 @@ impl Process {
         while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX)
             .map_err(|_garbage| protocol_violation())?
         {
-            self.handle(message)?;
+            self.handle_message(message)?;
         }
 
         input.drain(..input.len() - rest.len());
@@ -510,8 +530,8 @@ impl Process {
         Ok(())
     }
 
-    fn handle(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
-        let is_loading = self.phase == Phase::Loading;
+    fn handle_message(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
+        let is_loading = self.phase == ProcessPhase::Loading;
         match message {
             ToNode::Log { level, parts } => {
                 let parts = Vec::from_iter(parts.iter().map(|part| self.mask.apply(part)));
@@ -534,7 +554,7 @@ impl Process {
                 let methods = serde_json::from_slice(content.body)
                     .map_err(|_garbage| protocol_violation())?;
                 self.version.methods.get_or_init(|| methods);
-                self.phase = Phase::Serving;
+                self.phase = ProcessPhase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => {
                 return Err(Failure::Call(cause, thrown));
@@ -546,11 +566,11 @@ impl Process {
                 });
             }
             ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
-            ToNode::Returned { call } => self
-                .calls
-                .remove(&call)
-                .into_iter()
-                .for_each(|it| self.version.requeue(it.call)),
+            ToNode::Returned { call } => {
+                if let Some(open) = self.calls.remove(&call) {
+                    self.version.requeue(open.call);
+                }
+            }
             ToNode::Responded {
                 call,
                 status,
@@ -595,156 +615,7 @@ impl Process {
         Ok(())
     }
 
-    /// Ends a call that has not caught the error of a nested request.
-    fn fail_by_obstacle(&mut self, call: u64, status: u16) {
-        let shares_error = |open: &&mut OpenCall| open.obstacle.is_none() && status != 500;
-        if let Some((open, (_, obstacle))) = self
-            .calls
-            .get_mut(&call)
-            .filter(shares_error)
-            .zip(self.obstacles.back())
-        {
-            open.record_obstacle(obstacle.clone());
-        }
-        self.finish_call(call, Err(CallError::Store { status }));
-    }
-
-    fn without_secrets(&self, thrown: &ThrownError) -> ThrownError {
-        let [class, message, stack] =
-            [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
-        let causes = thrown
-            .causes
-            .iter()
-            .map(|cause| self.without_secrets(cause))
-            .collect();
-        ThrownError {
-            class,
-            message,
-            stack,
-            causes,
-            export: None,
-        }
-    }
-
-    fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
-        // An `AbortSignal.timeout` of a job ends its wait before the request fails.
-        if self.role == Role::Workers
-            && thrown.class == "TimeoutError"
-            && let Some(open) = self
-                .calls
-                .get_mut(&call)
-                .filter(|open| open.awaited_servers > 0)
-        {
-            let outage = Some("a server did not respond within the job's own timeout".to_owned());
-            open.record_obstacle(Obstacle::Server(ServerFailure { outage }));
-        }
-
-        let open = if matches!(self.role, Role::Handlers | Role::Visitors) {
-            None
-        } else {
-            self.calls.get(&call)
-        };
-        let failure = Failure::Call(
-            cause,
-            ThrownError {
-                export: open.map(|it| it.call.work.export().to_owned()),
-                ..thrown
-            },
-        );
-        let why = failure.summary_line(&self.version.package);
-        let refusal = self.calls.get(&call).and_then(OpenCall::refusal_status);
-        let error = match (self.role, cause, refusal) {
-            (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => {
-                CallError::Store { status }
-            }
-            // Another job may hold the memory.
-            (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
-            _ => CallError::Failed(why.clone()),
-        };
-
-        match cause {
-            // A failure that follows a refusal by Ringfort needs no crash report.
-            Cause::Status500 if refusal.is_some() => return,
-            Cause::Threw if refusal.is_some() && self.is_speculative(call) => {
-                return self
-                    .calls
-                    .remove(&call)
-                    .into_iter()
-                    .for_each(|open| open.call.refuse(CallError::Deferred));
-            }
-            Cause::Threw if refusal.is_some() => self
-                .version
-                .log("warn", &["after a refusal by Ringfort,", &why]),
-            Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
-            _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
-            Cause::Threw => self.version.record_failure(failure),
-            // A timeout also replaces the process, because a promise that later calls need may be
-            // stuck too.
-            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => {
-                self.handle_exceeded_limit(call, failure)
-            }
-        }
-        self.finish_call(call, Err(error));
-    }
-
-    fn is_speculative(&self, call: u64) -> bool {
-        self.calls
-            .get(&call)
-            .is_some_and(|open| open.call.work.is_speculative())
-    }
-
-    fn fail_speculative_call(&mut self, call: u64, failure: Failure) {
-        let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else {
-            return;
-        };
-        let mut broke_process = false;
-        if !matches!(failure, Failure::Call(Cause::Threw, _)) {
-            tracing::info!(
-                "a method exceeded a limit on a row that may be stale; its process is replaced"
-            );
-            *self.version.speculation_failed.lock() = Some(time::mono());
-            broke_process = std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken;
-        }
-        UnconfirmedFailure {
-            call,
-            failure,
-            broke_process,
-            met_obstacle: obstacle.is_some(),
-        }
-        .send();
-    }
-
-    /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device,
-    /// unless the call only timed out.
-    fn handle_exceeded_limit(&mut self, call: u64, failure: Failure) {
-        if let Some(open) = self.calls.get(&call) {
-            self.version.bar_sender(&open.call, &failure);
-        }
-        self.mark_broken(failure, Some(call));
-    }
-
-    /// Handles a process that exited because `call` ignored the interrupt. Its other calls are
-    /// retried unless they may have written.
-    fn handle_stuck_call(&mut self, call: u64) -> Failure {
-        let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
-        let failure = match self.native_stack.take() {
-            Some(stack) => Failure::Signal(why.to_owned(), stack),
-            None => Failure::Process(why.to_owned()),
-        };
-        if self.is_speculative(call) {
-            self.fail_speculative_call(call, failure.clone());
-        } else if self.phase != Phase::Loading {
-            self.handle_exceeded_limit(call, failure.clone());
-        }
-
-        self.finish_call(call, Err(CallError::Failed(why.to_owned())));
-        self.calls
-            .extract_if(.., |_, it| !it.may_have_written)
-            .for_each(|(_, it)| self.version.requeue(it.call));
-        failure
-    }
-
-    fn finish_call(&mut self, call: u64, outcome: Outcome) {
+    fn finish_call(&mut self, call: u64, outcome: CallOutcome) {
         let Some(open) = self.calls.remove(&call) else {
             return;
         };
@@ -769,7 +640,7 @@ impl Process {
             return Failure::Signal(how, stack);
         }
 
-        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else {
+        let Ok(Ok(status)) = timeout(TICK_INTERVAL, self.child.wait()).await else {
             return protocol_violation();
         };
         let Some(signal) = status.signal() else {
@@ -791,7 +662,7 @@ fn protocol_violation() -> Failure {
 /// Spawns an engine process, and returns the socket to it. The process exits when that socket is
 /// closed.
 fn spawn() -> io::Result<(Child, UnixStream)> {
-    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    let (node_end, engine_end) = std::os::unix::net::UnixStream::pair()?;
     let mut command = Command::new(program::own()?);
     // The node's environment may hold secrets. Every machine gives the app the same time zone.
     command
@@ -800,9 +671,9 @@ fn spawn() -> io::Result<(Child, UnixStream)> {
         .env("TZ", "UTC0")
         .envs([ringfort_base::allocator::settings()]);
     let child = command
-        .stdin(OwnedFd::from(theirs))
+        .stdin(OwnedFd::from(engine_end))
         .kill_on_drop(true)
         .spawn()?;
-    ours.set_nonblocking(true)?;
-    Ok((child, UnixStream::from_std(ours)?))
+    node_end.set_nonblocking(true)?;
+    Ok((child, UnixStream::from_std(node_end)?))
 }

@@ -10,7 +10,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
 use crate::failure::Failure;
-use crate::log::{Entry, Log};
+use crate::log::{Log, LogEntry};
 use crate::secrets::SecretValues;
 use crate::servers::Servers;
 use crate::version::Version;
@@ -29,7 +29,7 @@ pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>>
 pub struct NestedCaller(pub Caller);
 
 /// A new failure, with the last lines of the log before it.
-pub(crate) type UnreportedFailure = (Arc<Version>, Failure, Vec<Entry>);
+pub(crate) type UnreportedFailure = (Arc<Version>, Failure, Vec<LogEntry>);
 
 /// State and services that outlive a single version of the app.
 pub(crate) struct HostServices {
@@ -44,7 +44,7 @@ pub(crate) struct HostServices {
     /// The state to which the app last set each of its alarms on this node.
     pub(crate) alarms: Mutex<BTreeMap<String, AppAlarmState>>,
     pub(crate) failures: mpsc::Sender<UnreportedFailure>,
-    /// The code is a test file of `ringfort app test`.
+    /// Whether the code is a test file of `ringfort app test`.
     pub(crate) runs_tests: bool,
 }
 

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use ringfort_engine::wire::Cause;
 
 impl Version {
-    /// Returns the call's error.
+    /// Records the failure as the app's own, finishes its call, and returns the call's error.
     pub(crate) fn confirm_failure(self: &Arc<Self>, unconfirmed: UnconfirmedFailure) -> CallError {
         let UnconfirmedFailure {
             call,

@@ -10,6 +10,7 @@ use super::Workers;
 use crate::blame::Attempt;
 use crate::call::{CallError, Role, Work};
 use crate::manifest::WorkerSettings;
+use crate::version::Version;
 use ringfort_base::{pulse, time, units};
 use ringfort_features::app_jobs::JobError;
 use ringfort_features::queues::nested::JobRun;
@@ -41,8 +42,8 @@ impl From<CallError> for AttemptError {
     }
 }
 
-/// Whether a run counts for its device's volume. One that the site has refused or interrupted is
-/// repeated for as long as the site's fault lasts, which must lock no device out.
+/// Whether a run is charged to its device's write quota. A refused or interrupted run is not,
+/// because it is repeated for as long as the site's fault lasts, which must not lock a device out.
 pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
     matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
 }
@@ -63,7 +64,7 @@ impl Workers {
     pub(super) async fn run_attempt(
         &self,
         queue: &str,
-        worker: fn(&Self, &str) -> Option<WorkerSettings>,
+        settings_of: fn(&Self, &str) -> Option<WorkerSettings>,
         job: &JobView,
         run: &Arc<JobRun>,
         latest_start: Instant,
@@ -73,9 +74,11 @@ impl Workers {
         self.host.wait_until_running().await?;
         let WorkerSettings {
             export, timeout_ms, ..
-        } = worker(self, queue)
-            .filter(|_| time::mono() < latest_start)
-            .ok_or(START_DEADLINE_MISSED)?;
+        } = settings_of(self, queue).ok_or(START_DEADLINE_MISSED)?;
+        if time::mono() >= latest_start {
+            return Err(START_DEADLINE_MISSED);
+        }
+
         let version = self
             .host
             .current
@@ -111,26 +114,28 @@ impl Workers {
             .enqueue(work(&attempt, start_within_ms), None)?;
         let mut outcome = timeout(limit, queued).await;
 
-        let may_be_anothers_fault = match &outcome {
+        // Another job in the same process may have caused a crash or a timeout. In that case, run
+        // this job again in a process of its own.
+        let needs_isolated_rerun = match &outcome {
             Ok(Err(CallError::Interrupted | CallError::Unknown)) => {
                 !attempt.was_killed.load(Ordering::Relaxed)
             }
             Ok(_) => false,
             Err(_late) => attempt.shared_process.load(Ordering::Relaxed),
         };
-        if may_be_anothers_fault {
-            let expires_ms = job
-                .expires_at
-                .as_deref()
-                .filter(|_| job.died_at.is_none())
-                .and_then(time::parse_rfc3339);
+        if needs_isolated_rerun {
+            let expires_ms = if job.died_at.is_none() {
+                job.expires_at.as_deref().and_then(time::parse_rfc3339)
+            } else {
+                None
+            };
             let ttl_left_ms = expires_ms
                 .unwrap_or(u64::MAX)
                 .saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
-            let alone = Box::pin(version.run_isolated(work(&attempt, ttl_left_ms))).await?;
+            let isolated = Box::pin(version.run_isolated(work(&attempt, ttl_left_ms))).await?;
             outcome = timeout(limit, async {
-                alone.await.unwrap_or(Err(CallError::Unknown))
+                isolated.await.unwrap_or(Err(CallError::Unknown))
             })
             .await;
         }
@@ -153,20 +158,24 @@ impl Workers {
             (Err(_late), None) if pulse::stood_still_within(limit) >= limit / 10 => {
                 Err(AttemptError::Interrupted("the machine was frozen"))
             }
-            (Err(_late), None) => {
-                let why = format!(
-                    "the try took longer than {}",
-                    units::short_duration(timeout_ms)
-                );
-                version.log("error", &[&format!("the app failed: {export}: {why}")]);
-                let mut record = version.record.lock();
-                record.count_unreported(format!("{export}: {why}"));
-                record.errors.record(
-                    ResourceKind::Export.named(&export),
-                    format!("{export}: {why}"),
-                );
-                Err(AttemptError::Failed(why))
-            }
+            (Err(_late), None) => Err(record_timeout(&version, &export, timeout_ms)),
         }
     }
+}
+
+/// Logs and counts a try that has exceeded its timeout, and returns its error.
+fn record_timeout(version: &Version, export: &str, timeout_ms: u64) -> AttemptError {
+    let why = format!(
+        "the try took longer than {}",
+        units::short_duration(timeout_ms)
+    );
+    version.log("error", &[&format!("the app failed: {export}: {why}")]);
+
+    let mut stats = version.stats.lock();
+    stats.count_unreported(format!("{export}: {why}"));
+    stats.errors.record(
+        ResourceKind::Export.named(export),
+        format!("{export}: {why}"),
+    );
+    AttemptError::Failed(why)
 }

@@ -24,7 +24,7 @@ use ringfort_runtime::worker;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval after a failure, and on nodes that only watch.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// A dead job that is still there after this time raises the alarm.
+/// A dead job that is still unhandled after this time raises the alarm.
 const DEAD_JOB_ALARM_MS: u64 = 60_000;
 
 /// The groups whose dead jobs this node is handling. Each group has its own task, so that a slow
@@ -62,22 +62,22 @@ impl Workers {
     }
 
     pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
-        let mut switched = self.host.current.subscribe();
-        let mut handling = None::<GroupTasks>;
+        let mut version_changes = self.host.current.subscribe();
+        let mut group_tasks = None::<GroupTasks>;
         loop {
-            let is_first = self.cluster.works_for_cluster() && self.cluster.is_serving();
-            let worker = self.dead_job_settings(&name);
-            let at_once = if is_first {
-                worker.as_ref().map(|it| it.at_once)
+            let is_responsible = self.cluster.works_for_cluster() && self.cluster.is_serving();
+            let settings = self.dead_job_settings(&name);
+            let at_once = if is_responsible {
+                settings.as_ref().map(|it| it.at_once)
             } else {
                 None
             };
-            if at_once != handling.as_ref().map(|it| it.at_once) {
-                handling = at_once.map(GroupTasks::new);
+            if at_once != group_tasks.as_ref().map(|it| it.at_once) {
+                group_tasks = at_once.map(GroupTasks::new);
             }
 
-            let oldest_death = if worker.is_some() {
-                Box::pin(self.poll_dead_jobs(&name, handling.as_mut()))
+            let oldest_death = if settings.is_some() {
+                Box::pin(self.poll_dead_jobs(&name, group_tasks.as_mut()))
                     .await
                     .ok()
             } else {
@@ -88,25 +88,25 @@ impl Workers {
             });
             self.queues.set_app_handles_dead_jobs(&name, is_handled);
 
-            let interval = if is_first && is_handled {
+            let interval = if is_responsible && is_handled {
                 POLL_INTERVAL
             } else {
                 SLOW_POLL_INTERVAL
             };
             tokio::select! {
                 () = self.stopping.begun() => return,
-                _ = switched.changed() => {}
-                () = sleep(interval), if worker.is_some() => {}
+                _ = version_changes.changed() => {}
+                () = sleep(interval), if settings.is_some() => {}
             }
         }
     }
 
-    /// Lists the queue's dead jobs and, with `handling`, starts to handle them. Returns the time at
-    /// which the oldest one died.
+    /// Lists the queue's dead jobs and, with `group_tasks`, starts to handle them. Returns the time
+    /// at which the oldest one died.
     async fn poll_dead_jobs(
         self: &Arc<Self>,
         name: &str,
-        mut handling: Option<&mut GroupTasks>,
+        mut group_tasks: Option<&mut GroupTasks>,
     ) -> Result<Option<u64>, NodeError> {
         if self.control.state().is_app_held() {
             return Err(NodeError::Busy);
@@ -132,8 +132,8 @@ impl Workers {
                 self.queues.set_app_handles_dead_jobs(name, false);
             }
 
-            if let Some(handling) = &mut handling {
-                self.start_groups(name, page.jobs, handling).await?;
+            if let Some(group_tasks) = &mut group_tasks {
+                self.start_groups(name, page.jobs, group_tasks).await?;
             }
             after = page.next;
             if after.is_none() {
@@ -146,7 +146,7 @@ impl Workers {
         self: &Arc<Self>,
         name: &str,
         jobs: Vec<JobView>,
-        handling: &mut GroupTasks,
+        group_tasks: &mut GroupTasks,
     ) -> Result<(), NodeError> {
         let mut groups = BTreeMap::<String, Vec<JobView>>::new();
         for job in jobs.into_iter().rev() {
@@ -156,15 +156,15 @@ impl Workers {
                 .push(job);
         }
 
-        handling.groups.retain(|_, task| !task.is_finished());
-        groups.retain(|group, _| !handling.groups.contains_key(group));
+        group_tasks.groups.retain(|_, task| !task.is_finished());
+        groups.retain(|group, _| !group_tasks.groups.contains_key(group));
         for (group, jobs) in groups {
-            let permit = Arc::clone(&handling.permits)
+            let permit = Arc::clone(&group_tasks.permits)
                 .acquire_owned()
                 .await
                 .map_err(|_closed| NodeError::Busy)?;
             let task = Box::pin(Arc::clone(self).handle_group(name.to_owned(), jobs, permit));
-            handling
+            group_tasks
                 .groups
                 .insert(group, worker::spawn("dead jobs of a group", task));
         }
@@ -203,7 +203,7 @@ impl Workers {
         }
 
         let run = super::attempt::new_job_run(name, &job)?;
-        let called = self
+        let outcome = self
             .run_attempt(
                 name,
                 Self::dead_job_settings,
@@ -212,10 +212,12 @@ impl Workers {
                 time::mono() + SLOW_POLL_INTERVAL,
             )
             .await;
-        if let Some(device) = job.device.filter(|_| super::attempt::is_charged(&called)) {
+        if let Some(device) = job.device
+            && super::attempt::is_charged(&outcome)
+        {
             self.queues.charge_run(&queue, &run, device);
         }
-        called.map_err(|_already_logged| NodeError::Busy)?;
+        outcome.map_err(|_already_logged| NodeError::Busy)?;
 
         // Drop the job as the app, so that it gets no audit entry.
         let app = Caller {
