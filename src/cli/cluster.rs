@@ -310,10 +310,10 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "buckets that may read older values",
             describe_health(ring.weak),
         ),
-        ("copying", describe_handoff(ring.handoff)),
+        ("copying", describe_handoff(ring.handoff.clone())),
     ]);
 
-    if let Some(PauseView { until, reason, .. }) = ring.pause {
+    if let Some(PauseView { until, reason, .. }) = &ring.pause {
         output::note(format_args!(
             "copying is paused until {until}: {reason}; `ringfort ring resume` continues it"
         ));
@@ -328,14 +328,20 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "BYTES/S",
             "SECONDS LEFT",
         ];
-        print_fields(ring.transfers, &head, |transfer| {
+        let is_paused = ring.pause.is_some();
+        print_fields(ring.transfers.clone(), &head, |transfer| {
+            let (bytes_per_s, eta_s) = if is_paused {
+                (None, None)
+            } else {
+                (transfer.bytes_per_s, transfer.eta_s)
+            };
             (
                 transfer.to,
                 transfer.name,
                 transfer.up,
-                transfer.partitions,
-                transfer.bytes_per_s,
-                transfer.eta_s,
+                ring.arriving_at(transfer.to),
+                bytes_per_s,
+                eta_s,
             )
         });
     }
@@ -427,7 +433,7 @@ fn describe_handoff(
 
     let left = text(eta_s.map(|eta| format!(", about {eta} s left")));
     format!(
-        "machine {node} waits for {partitions} partitions, {} MiB were copied{left}",
+        "machine {node} has {partitions} partitions to copy or compare{left}; it has received {} MiB since its start",
         bytes >> 20
     )
 }
@@ -566,7 +572,7 @@ pub(crate) async fn find_member(
 
 /// At a terminal, has the user confirm the `consequence` by typing the node's name.
 async fn confirm(client: &Client, node: &str, consequence: &str) -> Done {
-    if !prompt::can_ask() {
+    if !prompt::is_interactive() {
         return Ok(());
     }
 

@@ -22,6 +22,8 @@ use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
+mod arrivals;
+
 /// A node counts as an owner if it is among this many at the front of a list. It is the default `n`
 /// of buckets, as in a plan's preview.
 const COUNTED_OWNERS: usize = 3;

@@ -18,10 +18,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::plan::{Margins, PlansView};
-use ringfort_cluster::ring::is_among;
-use ringfort_cluster::ring::{
-    HealthCounts, ListView, PartitionView, RingView, ShareView, TransferView,
-};
+use ringfort_cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
@@ -242,12 +239,7 @@ fn summarize(
     are_all_up: bool,
 ) -> (&'static str, String) {
     let partitions = |count: usize| show::plural(count as u64, "part", "parts");
-    // A transition may end before its last copy is complete, so count the copies, as the tables do.
-    let moving = ring
-        .partitions
-        .iter()
-        .filter(|partition| awaits_copy(&partition.now, partition.next.as_ref()))
-        .count();
+    let moving = ring.moving_partitions();
 
     match (below, lost) {
         (_, 1..) => (
@@ -290,36 +282,13 @@ fn summarize(
     }
 }
 
-/// Counts the partitions of which a machine still has to receive a copy. Unlike
-/// [`TransferView::partitions`], this count is consistent with the column "Parts".
-pub fn parts_left(ring: &RingView, id: NodeId) -> usize {
-    let partitions = ring.partitions.iter();
-    partitions
-        .filter(|partition| is_arriving(&partition.now, partition.next.as_ref(), id))
-        .count()
-}
-
-/// Whether any owner of a partition still has to receive its copy.
-fn awaits_copy(now: &ListView, next: Option<&ListView>) -> bool {
-    let owners = &next.unwrap_or(now).owners;
-    owners.iter().any(|id| is_arriving(now, next, *id))
-}
-
-fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
-    // A node further down the list of owners counts as synced without holding the data of ordinary
-    // buckets, so its position must be checked too.
-    let has_copy = |list: &ListView| is_among(list, id) && list.synced.contains(&id);
-    let target = next.unwrap_or(now);
-    is_among(target, id) && !has_copy(target) && !has_copy(now)
-}
-
 impl RingPageView {
     /// Returns the percentage of its partitions that the receiving machine already has.
     fn progress(&self, transfer: &TransferView) -> usize {
         let share = self.ring.nodes.iter().find(|share| share.id == transfer.to);
         let total = share.map_or(0, |share| share.owns + share.comes);
 
-        let left = parts_left(&self.ring, transfer.to);
+        let left = self.ring.arriving_at(transfer.to);
         let left_percent = (left * 100).checked_div(total).unwrap_or(0);
         100 - left_percent.min(100)
     }
@@ -548,36 +517,4 @@ pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
     node.handoff.set_pause(&visit.caller, None).await?;
     Ok(redirect_to_ring("resumed"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{ListView, NodeId, awaits_copy, is_arriving};
-
-    fn list(owners: &[u64], synced: &[u64]) -> ListView {
-        ListView {
-            owners: owners.iter().copied().map(NodeId).collect(),
-            synced: synced.iter().copied().map(NodeId).collect(),
-            struck: false,
-        }
-    }
-
-    #[test]
-    fn a_part_moves_until_its_last_copy_is_complete_whatever_its_phase() {
-        let before = list(&[4, 1, 2], &[1, 2, 4]);
-        let after = list(&[3, 1, 2], &[1, 2]);
-
-        assert!(awaits_copy(&before, Some(&after)));
-        assert!(awaits_copy(&after, None));
-        assert!(!awaits_copy(&before, Some(&list(&[1, 2, 4], &[]))));
-    }
-
-    #[test]
-    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
-        let now = list(&[4, 1, 2, 3], &[1, 2, 3, 4]);
-        let next = list(&[3, 1, 2], &[]);
-
-        let arrives = [1, 2, 3, 4].map(|id| is_arriving(&now, Some(&next), NodeId(id)));
-        assert_eq!(arrives, [false, false, true, false]);
-    }
 }

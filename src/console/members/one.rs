@@ -193,7 +193,7 @@ fn view(node: &Node, member: MemberView) -> MemberDetails {
             .and_then(|transfer| transfer.bytes_per_s)
             .filter(|rate| *rate > 0),
         transfer: transfer(&ring, id),
-        parts_left: crate::ring::parts_left(&ring, id),
+        parts_left: ring.arriving_at(id),
         paused: ring.pause.is_some(),
         past: node.membership.past_of(id),
         other_owners: ring.nodes.iter().filter(|share| share.id != id).count(),

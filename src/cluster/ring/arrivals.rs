@@ -1,0 +1,70 @@
+//! Counts the copies that a move still has to make, for the console and the command line.
+//!
+//! The phases of transitions are no measure of that: a transition ends once a read quorum has the
+//! data, and it also makes nodes merge partitions of which they already have a copy.
+
+use super::{ListView, RingView, is_among};
+use ringfort_base::id::NodeId;
+
+impl RingView {
+    /// The number of partitions of which a node still has to receive a copy.
+    pub fn arriving_at(&self, node: NodeId) -> usize {
+        let partitions = self.partitions.iter();
+        partitions
+            .filter(|it| is_arriving(&it.now, it.next.as_ref(), node))
+            .count()
+    }
+
+    /// The number of partitions of which any owner still has to receive a copy.
+    pub fn moving_partitions(&self) -> usize {
+        let partitions = self.partitions.iter();
+        partitions
+            .filter(|it| awaits_copy(&it.now, it.next.as_ref()))
+            .count()
+    }
+}
+
+fn awaits_copy(now: &ListView, next: Option<&ListView>) -> bool {
+    let owners = &next.unwrap_or(now).owners;
+    owners.iter().any(|id| is_arriving(now, next, *id))
+}
+
+fn is_arriving(now: &ListView, next: Option<&ListView>, id: NodeId) -> bool {
+    // A node further down the list of owners counts as synced without holding the data of ordinary
+    // buckets, so its position must be checked too.
+    let has_copy = |list: &ListView| is_among(list, id) && list.synced.contains(&id);
+    let target = next.unwrap_or(now);
+    is_among(target, id) && !has_copy(target) && !has_copy(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ListView, NodeId, awaits_copy, is_arriving};
+
+    fn list(owners: &[u64], synced: &[u64]) -> ListView {
+        ListView {
+            owners: owners.iter().copied().map(NodeId).collect(),
+            synced: synced.iter().copied().map(NodeId).collect(),
+            struck: false,
+        }
+    }
+
+    #[test]
+    fn a_part_moves_until_its_last_copy_is_complete_whatever_its_phase() {
+        let before = list(&[4, 1, 2], &[1, 2, 4]);
+        let after = list(&[3, 1, 2], &[1, 2]);
+
+        assert!(awaits_copy(&before, Some(&after)));
+        assert!(awaits_copy(&after, None));
+        assert!(!awaits_copy(&before, Some(&list(&[1, 2, 4], &[]))));
+    }
+
+    #[test]
+    fn a_part_arrives_at_the_node_that_moves_up_from_the_fourth_place() {
+        let now = list(&[4, 1, 2, 3], &[1, 2, 3, 4]);
+        let next = list(&[3, 1, 2], &[]);
+
+        let arrives = [1, 2, 3, 4].map(|id| is_arriving(&now, Some(&next), NodeId(id)));
+        assert_eq!(arrives, [false, false, true, false]);
+    }
+}
