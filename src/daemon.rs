@@ -166,8 +166,8 @@ fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
         .enable_time()
         .build()
     {
-        runtime.block_on(refused_start::tell(
-            &run_args.data_despite(),
+        runtime.block_on(refused_start::report_refusal(
+            &run_args.lenient_data_dir(),
             exit,
             &message,
         ));
@@ -260,7 +260,7 @@ fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8,
 }
 
 fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
-    let panics = panic_hook::note_all();
+    let panics = panic_hook::install();
     if let Err(error) = stacks::install_handlers() {
         tracing::warn!(%error, "cannot install signal handlers; a hang or a fault will leave no stack");
     }
@@ -470,7 +470,7 @@ async fn serve(
         )
     };
 
-    supervisor::service::is_ready();
+    supervisor::service::notify_ready();
     // `ringfort dev` makes the first user itself.
     if std::env::var_os(supervisor::DIE_WITH).is_none() {
         node.access.announce_claim();

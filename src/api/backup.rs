@@ -210,8 +210,10 @@ pub async fn restore(
         .begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT))
         .await?;
 
-    if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(move |progress| restore.run(progress)));
+    if lines::are_requested(&parts.headers) {
+        return Ok(lines::stream_progress(move |progress| {
+            restore.run(progress)
+        }));
     }
     Ok(Json(quietly(|progress| restore.run(progress)).await?).into_response())
 }
@@ -246,8 +248,8 @@ where
     let request: RestoreRequest = body::document(node, &parts.headers, body).await?;
 
     let restore = move |progress| restore(request.into(), progress);
-    if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(restore));
+    if lines::are_requested(&parts.headers) {
+        return Ok(lines::stream_progress(restore));
     }
     Ok(Json(quietly(restore).await?).into_response())
 }

@@ -169,7 +169,7 @@ async fn read(
 ) -> Result<Response, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
     let query = parse_query(&uri)?;
-    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = long_poll::requested(&query, &headers)?;
     // An explicit `wait` of zero turns the default wait off.
     let wait = match wait {
         None if query.bytes("wait").is_none() => Some(WAIT_DEFAULT),
@@ -188,7 +188,7 @@ async fn read(
         .cache
         .prepare_query(&caller, result_key, sources)
         .await?;
-    let lookup = node.cache.look_up(&cache_query).await?;
+    let lookup = node.cache.lookup(&cache_query).await?;
     let immediate = lookup_response(&lookup, &headers);
     let (Lookup::Computing(computation), Some(wait)) = (lookup, wait) else {
         return Ok(immediate);

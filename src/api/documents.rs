@@ -21,7 +21,7 @@ use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
 use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
-use ringfort_features::documents::{InForce, Terms, content};
+use ringfort_features::documents::{InForce, VersionOptions, content};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -202,7 +202,7 @@ pub(crate) async fn read(
     let name = document_name(&uri)?;
     let query = parameter::parse(&uri, READ_PARAMETERS)?;
     let at_ms = parse_time_parameter(&query, "at")?;
-    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = long_poll::requested(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_request(
             "bad_parameter",
@@ -321,7 +321,7 @@ pub(crate) async fn read_version(
 
 /// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`).
 /// `If-None-Match: *` yields version 0.
-fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
+fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<VersionOptions, Problem> {
     let bad_condition = || {
         Problem::bad_request(
             "bad_condition",
@@ -346,7 +346,7 @@ fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Probl
         (_, Some(_)) => return Err(bad_condition()),
     };
 
-    Ok(Terms {
+    Ok(VersionOptions {
         from_ms: parse_time_parameter(query, "from")?,
         based_on,
     })

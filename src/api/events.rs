@@ -17,7 +17,7 @@ use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use ringfort_diagnostics::events::{EventId, Following};
+use ringfort_diagnostics::events::{EventBatch, EventId};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::sse;
@@ -94,7 +94,7 @@ pub async fn events(
     });
 
     let new_events = node.timeline.new_events();
-    let heartbeat = node.sampler.beat();
+    let heartbeat = node.sampler.sample_counter();
     let stream = EventStream {
         node,
         caller,
@@ -155,7 +155,7 @@ impl EventStream {
 }
 
 /// Appends the batch in SSE format, after a `missed` event if earlier events are unavailable.
-fn append_events(batch: &Following, chunk: &mut String) {
+fn append_events(batch: &EventBatch, chunk: &mut String) {
     if batch.missed {
         let text = "events before these are not known here: they are no longer retained, or came from another node or \
             from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";

@@ -16,7 +16,7 @@ use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_hub::offers::{Step, TakenOffer};
+use ringfort_hub::offers::{OfferAction, TakenOffer};
 use ringfort_hub::view::HubView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -213,7 +213,7 @@ async fn check(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Json<TakenOffer>, Problem> {
-    take_offer(&node, &caller, request, Step::Check).await
+    take_offer(&node, &caller, request, OfferAction::Check).await
 }
 
 async fn install(
@@ -221,7 +221,7 @@ async fn install(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Json<TakenOffer>, Problem> {
-    take_offer(&node, &caller, request, Step::Install).await
+    take_offer(&node, &caller, request, OfferAction::Install).await
 }
 
 /// Downloads and verifies the offer that the path names, and installs it if `step` requests that.
@@ -229,7 +229,7 @@ async fn take_offer(
     node: &Node,
     caller: &Caller,
     request: Request,
-    step: Step,
+    step: OfferAction,
 ) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
     let Some(kind) = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?) else {

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json};
-use ringfort_features::indexes::{Defined, IndexView};
+use ringfort_features::indexes::{DefinedIndex, IndexView};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -104,7 +104,7 @@ async fn define(
     let (bucket, name) = bucket_and_index_names(&uri)?;
     let definition = body::document(&node, &headers, body).await?;
 
-    let Defined { is_new, warnings } = node
+    let DefinedIndex { is_new, warnings } = node
         .indexes
         .put(&caller, &bucket, &name, definition)
         .await?;

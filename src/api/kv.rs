@@ -127,7 +127,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         consistency,
     };
 
-    if let Some(wait) = long_poll::wanted(&query, request.headers())? {
+    if let Some(wait) = long_poll::requested(&query, request.headers())? {
         // Only a read with default options can be long-polled. A wait from the `Prefer` header is
         // optional, so other reads ignore it.
         let has_default_options =

@@ -21,9 +21,7 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
-use ringfort_diagnostics::logs::merged::{
-    Follower, LevelOrderError, LogPage, LogQuery, SilentView,
-};
+use ringfort_diagnostics::logs::merged::{Follower, LogPage, LogQuery, SetLevelError, SilentView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};
@@ -261,8 +259,8 @@ pub async fn set_level(
         .set_level(&caller, target_node, &change.target, level, for_ms)
         .await;
     let refused = result.map_err(|error| match error {
-        LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
-        LevelOrderError::Node(error) => error.into(),
+        SetLevelError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
+        SetLevelError::Node(error) => error.into(),
     })?;
 
     let refused = refused

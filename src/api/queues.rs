@@ -449,7 +449,7 @@ async fn take_jobs(
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     let name = queue_name(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
-    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = long_poll::requested(&query, &headers)?;
     let wait = if caller.is_app() { None } else { wait };
 
     let options = TakeOptions {

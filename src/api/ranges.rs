@@ -6,7 +6,7 @@ use axum::response::Response;
 
 use crate::describe::{Content, OperationSpec};
 use crate::parameter::{self, Parameter, ParameterType};
-use ringfort_http::range::{self, Wanted};
+use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
 
 /// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so
@@ -29,10 +29,10 @@ pub(crate) fn apply_to_response(
         range::advertise(&mut response);
     }
 
-    match range::wanted(request, etag.as_bytes(), size) {
-        Wanted::Whole => response,
-        Wanted::Unsatisfiable => range::unsatisfiable(size),
-        Wanted::Part(bytes) => {
+    match range::requested(request, etag.as_bytes(), size) {
+        RequestedRange::Whole => response,
+        RequestedRange::Unsatisfiable => range::unsatisfiable(size),
+        RequestedRange::Part(bytes) => {
             let index = |offset| usize::try_from(offset).unwrap_or(body.0.len());
             *response.body_mut() = Body::from(body.0.slice(index(bytes.start)..index(bytes.end)));
             range::mark_partial(&mut response, &bytes, size);

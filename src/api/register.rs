@@ -18,7 +18,9 @@ use crate::{headers, kv, lists, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::schema;
-use ringfort_features::register::{Filter, IdView, RefusedView, Release, Save, Stored, Take};
+use ringfort_features::register::{
+    IdFilter, IdView, RefusedView, ReleaseOutcome, SaveOutcome, Stored, TakeOutcome,
+};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -277,10 +279,10 @@ async fn take_id(
     }
 
     match node.registers.take(&caller, &name, &id, &session).await? {
-        Take::Taken { fence, etag, state } => {
+        TakeOutcome::Taken { fence, etag, state } => {
             Ok(state_response(state.as_ref(), fence, Some(&etag)))
         }
-        Take::Held(view) => Ok(already_held_response(*view)),
+        TakeOutcome::Held(view) => Ok(already_held_response(*view)),
     }
 }
 
@@ -320,7 +322,7 @@ async fn save(
         .save(&caller, &name, &id, fence, &etags, state)
         .await?;
     let (etag, mut response) = match result {
-        Save::Saved { etag } => (
+        SaveOutcome::Saved { etag } => (
             headers::header_value(&etag),
             Json(RegisterReceipt {
                 outcome: "ok".to_owned(),
@@ -329,7 +331,7 @@ async fn save(
             })
             .into_response(),
         ),
-        Save::Changed { etag } => {
+        SaveOutcome::Changed { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
             (
@@ -339,7 +341,7 @@ async fn save(
                     .into_response(),
             )
         }
-        Save::Fenced { fence, kept } => {
+        SaveOutcome::Fenced { fence, kept } => {
             let detail = "this fence no longer holds the id, so forget the id; the state is kept among the refused ones";
             return Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
                 .with_members(json!({ "fence": fence, "kept": kept })));
@@ -370,11 +372,11 @@ async fn release(
     let fence = parse_fence(&headers)?;
     match node
         .registers
-        .let_go(&name, &id, fence, drops_state)
+        .release(&name, &id, fence, drops_state)
         .await?
     {
-        Release::Done => Ok(StatusCode::NO_CONTENT),
-        Release::Fenced { fence } => {
+        ReleaseOutcome::Done => Ok(StatusCode::NO_CONTENT),
+        ReleaseOutcome::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
             Err(Problem::new(StatusCode::CONFLICT, "fenced", detail)
                 .with_members(json!({ "fence": fence })))
@@ -384,13 +386,13 @@ async fn release(
 
 async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
     let (name, id) = parse_target(request.uri())?;
-    let (view, _state) = node.registers.look_up(&name, &id).await?;
+    let (view, _state) = node.registers.lookup(&name, &id).await?;
     Ok(Json(view))
 }
 
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
-    let (view, state) = node.registers.look_up(&name, &id).await?;
+    let (view, state) = node.registers.lookup(&name, &id).await?;
     let state = state
         .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
     Ok(state_response(
@@ -403,7 +405,7 @@ async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
     let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
     let (range, limit) = kv::parse_range_and_limit(&query)?;
-    let filter = Filter {
+    let filter = IdFilter {
         prefix: range.prefix,
         after: range.after,
         by: query.text("by")?.map(str::to_owned),

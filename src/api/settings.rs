@@ -174,7 +174,11 @@ async fn test(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SettingsTestResult>, Problem> {
-    let machines = Box::pin(node.trials.on_all(&caller, &SETTING_PARAM.extract(&uri)?)).await?;
+    let machines = Box::pin(
+        node.trials
+            .test_on_all_machines(&caller, &SETTING_PARAM.extract(&uri)?),
+    )
+    .await?;
     Ok(Json(SettingsTestResult {
         ok: machines.iter().all(|trial| trial.ok),
         machines,

@@ -18,7 +18,7 @@ use crate::parameter::{self, ParameterType};
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
-    BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define,
+    BATCH_EVENTS_MAX, EventSelection, Listing, PullOptions, SinkAction, SinkOrder, may_define,
 };
 use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
@@ -367,7 +367,7 @@ async fn next_batch(
 ) -> Result<Response, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
-    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = long_poll::requested(&query, &headers)?;
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease_ms = query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT);
     if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
@@ -378,7 +378,7 @@ async fn next_batch(
     }
     let lease = Duration::from_millis(lease_ms);
 
-    let without_wait = Pull {
+    let without_wait = PullOptions {
         limit,
         wait: Duration::ZERO,
         lease,
@@ -398,7 +398,7 @@ async fn next_batch(
         async move {
             let pulled = node
                 .sinks
-                .next(&caller, &name, Pull { limit, wait, lease })
+                .next(&caller, &name, PullOptions { limit, wait, lease })
                 .await?;
             Ok((
                 OutcomeOverride::nothing_new_if(pulled.batch.is_none()),
@@ -473,21 +473,21 @@ async fn resend(
             from: None,
             to: None,
             ids: Some(ids),
-        } => Selection::Ids(ids),
+        } => EventSelection::Ids(ids),
         ResendRequest {
             from: Some(from),
             to,
             ids: None,
         } => {
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
-            Selection::Between { from_ms, to_ms }
+            EventSelection::Between { from_ms, to_ms }
         }
         ResendRequest { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
     };
 
     Ok(Json(
         node.sinks
-            .order(&caller, &name, Order::Resend, selection)
+            .order(&caller, &name, SinkOrder::Resend, selection)
             .await?,
     ))
 }
@@ -540,7 +540,7 @@ async fn park(
     let ParkRequest { ids } = read_large_json(&node, &headers, body).await?;
     Ok(Json(
         node.sinks
-            .order(&caller, &name, Order::Park, Selection::Ids(ids))
+            .order(&caller, &name, SinkOrder::Park, EventSelection::Ids(ids))
             .await?,
     ))
 }
@@ -555,10 +555,10 @@ async fn retry_or_drop(
 ) -> Result<Json<Affected>, Problem> {
     let name = sink_name(&uri)?;
     let command = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
-        "retry" => Order::Retry,
+        "retry" => SinkOrder::Retry,
         _ => {
             check_data(&node, &caller, &name).await?;
-            Order::Drop
+            SinkOrder::Drop
         }
     };
 
@@ -566,11 +566,11 @@ async fn retry_or_drop(
         ParkedSelection {
             ids: Some(ids),
             all: false,
-        } => Selection::Ids(ids),
+        } => EventSelection::Ids(ids),
         ParkedSelection {
             ids: None,
             all: true,
-        } => Selection::All,
+        } => EventSelection::All,
         ParkedSelection { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
     };
 

@@ -168,7 +168,7 @@ async fn serve_peer(
         body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
     let reply = node
         .site
-        .answer(
+        .handle_request(
             peer::bearer(&headers).unwrap_or_default(),
             caller.from,
             &message.bytes,

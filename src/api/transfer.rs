@@ -119,8 +119,8 @@ pub async fn import(
         .imports
         .begin(&caller, &name, ImportOptions { shape, existing }, body)
         .await?;
-    if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(move |progress| import.run(progress)));
+    if lines::are_requested(&parts.headers) {
+        return Ok(lines::stream_progress(move |progress| import.run(progress)));
     }
 
     let report = import.run_without_progress().await?;

@@ -142,7 +142,11 @@ impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut all, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Backups, DIAGNOSIS_TIMEOUT, self.local_status())
+            .ask_all(
+                DiagnosisQuery::Backups,
+                DIAGNOSIS_TIMEOUT,
+                self.local_status(),
+            )
             .await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         self.record_survey(&all, unanswered.is_empty());

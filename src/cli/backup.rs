@@ -387,7 +387,7 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
 
 /// Runs `ringfort promote`.
 pub async fn promote(client: &Client, as_json: bool) -> Done {
-    if prompt::can_ask() && client.get::<Status>("/v1/status").await?.restored_copy {
+    if prompt::is_interactive() && client.get::<Status>("/v1/status").await?.restored_copy {
         let warning = "This cluster will run the site's tasks, call its servers and upload backups. The site that made the \
             backup must no longer run.";
         prompt::confirm(warning, "promote")?;

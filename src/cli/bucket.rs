@@ -134,7 +134,7 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
         BucketCommand::Show { name } => vec![client.request(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
-            if prompt::can_ask() && may_have_values(client, name).await? {
+            if prompt::is_interactive() && may_have_values(client, name).await? {
                 prompt::confirm(
                     &format!("This deletes bucket `{name}` with all its values."),
                     name,

@@ -147,5 +147,5 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
             full_body(patch),
         )
         .await?;
-    kv::told(&response.json().await?, "changed", as_json)
+    kv::print_receipt(&response.json().await?, "changed", as_json)
 }

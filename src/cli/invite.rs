@@ -67,7 +67,7 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
         }
         Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
         Some(InviteCommand::Ls) => output::answer(
-            &client.ask(Method::GET, "/v1/invites").await?,
+            &client.request(Method::GET, "/v1/invites").await?,
             as_json,
             print_invites,
         ),
@@ -85,7 +85,7 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
         }
         Some(InviteCommand::Rm { id }) => {
             client
-                .ask(Method::DELETE, &format!("/v1/invites/{id}"))
+                .request(Method::DELETE, &format!("/v1/invites/{id}"))
                 .await?;
             output::note(format_args!("invite {id} is removed"));
             Ok(())
@@ -105,7 +105,11 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
         replaces: None,
         gone_for_good: false,
     };
-    let invitation: Invitation = read(&client.tell(Method::POST, "/v1/invites", &request).await?)?;
+    let invitation: Invitation = read(
+        &client
+            .request_with_body(Method::POST, "/v1/invites", &request)
+            .await?,
+    )?;
 
     let Some(path) = &arguments.save else {
         cluster::show_invite(invitation, as_json);

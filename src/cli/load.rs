@@ -210,7 +210,7 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
         workload.fleet = Some(fleet::Fleet::create(client, &arguments.bucket).await?);
     }
 
-    let devices = client.as_device(!arguments.fleet);
+    let devices = client.for_simulated_device(!arguments.fleet);
     let waiters = waiters::Waiters::new(&devices, &workload);
     let measured = async {
         let plan = Plan::new(plan_options);
@@ -272,7 +272,9 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
                 kind: Some("lww".to_owned()),
                 ..PutBucketRequest::default()
             };
-            client.tell(Method::PUT, &bucket_path, &lww).await?;
+            client
+                .request_with_body(Method::PUT, &bucket_path, &lww)
+                .await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
@@ -282,7 +284,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
             let mut first = client.send(Method::GET, &path, &[], full_body("")).await?;
             let mut body = Vec::new();
-            while let Some(piece) = first.piece().await? {
+            while let Some(piece) = first.read_chunk().await? {
                 body.extend_from_slice(&piece);
             }
 

@@ -154,7 +154,9 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         lasts: arguments.lasts.clone(),
         node,
     };
-    let response = client.tell(Method::POST, "/v1/log-level", &request).await?;
+    let response = client
+        .request_with_body(Method::POST, "/v1/log-level", &request)
+        .await?;
 
     if as_json {
         output::json(&response);

@@ -38,7 +38,7 @@ pub enum CertificateCommand {
 
 pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
     let CertificateCommand::Set { certificate, key } = command else {
-        client.ask(Method::DELETE, "/v1/certificate").await?;
+        client.request(Method::DELETE, "/v1/certificate").await?;
         output::note("new connections are shown the certificate that the cluster issues");
         return Ok(());
     };
@@ -53,7 +53,9 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         key: key.as_deref().map(read).transpose()?.unwrap_or_default(),
     };
 
-    let response = client.tell(Method::PUT, "/v1/certificate", &files).await?;
+    let response = client
+        .request_with_body(Method::PUT, "/v1/certificate", &files)
+        .await?;
     if as_json {
         output::json(&response)
     } else {
@@ -69,7 +71,9 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
 pub async fn restart(client: &Client, machine: &str) -> Done {
     let path = format!("/v1/members/{}", escape(machine.as_bytes()));
     let requested_at = time::mono();
-    client.ask(Method::POST, &format!("{path}/restart")).await?;
+    client
+        .request(Method::POST, &format!("{path}/restart"))
+        .await?;
     output::note(format_args!("{machine} restarts ..."));
 
     tokio::time::sleep(restart::RESTART_GAP_MIN).await;

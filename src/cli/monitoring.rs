@@ -38,7 +38,7 @@ pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) ->
 
 async fn outcomes(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/outcomes").await?,
+        &client.request(Method::GET, "/v1/outcomes").await?,
         as_json,
         |view: OutcomesView| {
             for change in &view.changes {
@@ -86,7 +86,7 @@ async fn outcomes(client: &Client, as_json: bool) -> Done {
 
 async fn requests(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/requests").await?,
+        &client.request(Method::GET, "/v1/requests").await?,
         as_json,
         |view: LoadView| {
             let slow = |request: SlowRequest| {
@@ -144,7 +144,7 @@ async fn requests(client: &Client, as_json: bool) -> Done {
 
 async fn refused(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/refused").await?,
+        &client.request(Method::GET, "/v1/refused").await?,
         as_json,
         |view: RefusalsView| {
             let row = |refusal: RefusalView| {
@@ -192,7 +192,7 @@ async fn refused(client: &Client, as_json: bool) -> Done {
 
 async fn availability(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/availability").await?,
+        &client.request(Method::GET, "/v1/availability").await?,
         as_json,
         |view: AvailabilityView| {
             let AvailabilityView { percent, since, .. } = view;

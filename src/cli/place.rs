@@ -17,7 +17,7 @@ use ringfort_base::file;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
 use ringfort_base::time::WallTime;
-use ringfort_config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
+use ringfort_config::{Config, ConfigError, ConfigRow, DEFAULT_FILE, lenient};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_runtime::settings::Reloaded;
 
@@ -196,8 +196,8 @@ fn check(config: &Config) -> Done {
 
     let mut warnings = config.warnings.clone();
     if let Some((certificate, key)) = config.tls_files().map_err(|error| invalid(&error))? {
-        let loaded =
-            certificate::customers(&Files { certificate, key }).map_err(|error| invalid(&error))?;
+        let loaded = certificate::load_customer(&Files { certificate, key })
+            .map_err(|error| invalid(&error))?;
         warnings.extend(loaded.view.warning(WallTime::now().as_millis()));
     }
 
@@ -215,7 +215,7 @@ fn check(config: &Config) -> Done {
 /// Fails if the node cannot be reached or refuses the reload. It then keeps its configuration.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::POST, "/v1/config/reload").await?,
+        &client.request(Method::POST, "/v1/config/reload").await?,
         as_json,
         |reloaded: Reloaded| {
             reloaded.warnings.iter().for_each(output::note);
@@ -238,7 +238,7 @@ pub async fn reload(client: &Client, as_json: bool) -> Done {
 
 fn show(config: &Config, as_json: bool) {
     if as_json {
-        let row = |row: Row<'_>| {
+        let row = |row: ConfigRow<'_>| {
             let key = row.key;
             let source = row.source.to_string();
             json!({ "key": key, "value": row.value, "source": source, "live": row.live, "help": row.help })
@@ -252,7 +252,7 @@ fn show(config: &Config, as_json: bool) {
             .map(str::to_owned)
             .to_vec(),
     ];
-    for Row {
+    for ConfigRow {
         key,
         value,
         source,
@@ -284,7 +284,7 @@ pub fn paths(arguments: &RunArguments, as_json: bool) -> Done {
             arguments
                 .config
                 .clone()
-                .unwrap_or_else(|| ringfort_config::file_beside(&config.data())),
+                .unwrap_or_else(|| ringfort_config::default_file_for(&config.data())),
         ),
         ("data", config.data()),
         ("control_socket", config.control_socket()),

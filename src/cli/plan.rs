@@ -32,18 +32,22 @@ pub enum PlanCommand {
 
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
-        PlanCommand::Show => {
-            output::answer(&client.ask(Method::GET, "/v1/plan").await?, as_json, show)?
-        }
-        PlanCommand::Stage => {
-            output::answer(&client.ask(Method::POST, "/v1/plan").await?, as_json, show)?
-        }
+        PlanCommand::Show => output::answer(
+            &client.request(Method::GET, "/v1/plan").await?,
+            as_json,
+            show,
+        )?,
+        PlanCommand::Stage => output::answer(
+            &client.request(Method::POST, "/v1/plan").await?,
+            as_json,
+            show,
+        )?,
         PlanCommand::Commit {
             number,
             accept_loss,
         } => commit(client, *number, *accept_loss, as_json).await?,
         PlanCommand::Clear => {
-            client.ask(Method::DELETE, "/v1/plan").await?;
+            client.request(Method::DELETE, "/v1/plan").await?;
             output::note("nothing is staged");
         }
     }
@@ -65,7 +69,7 @@ async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) 
     };
     output::answer(
         &client
-            .tell(Method::POST, "/v1/plan/commit", &request)
+            .request_with_body(Method::POST, "/v1/plan/commit", &request)
             .await?,
         as_json,
         |response: CommitPlanResponse| {

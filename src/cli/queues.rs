@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Answer, Client, escape};
+use crate::client::{Client, NodeResponse, escape};
 use crate::output::{self, Done, Failure};
 use crate::{kv, table};
 use ringfort_base::exit::Exit;
@@ -145,7 +145,7 @@ fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]
 
 /// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's
 /// fields and round its numbers.
-async fn parse_jobs(response: Answer) -> Result<Jobs, Failure> {
+async fn parse_jobs(response: NodeResponse) -> Result<Jobs, Failure> {
     serde_json::from_slice(&response.bytes().await?).map_err(|error| {
         Failure::new(
             Exit::Internal,
@@ -250,9 +250,9 @@ async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
 async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
     let response = match queue {
         Some(queue) => {
-            json!({ "queues": [client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?] })
+            json!({ "queues": [client.request(Method::GET, &queue_api_path(queue, "", &[])).await?] })
         }
-        None => client.ask(Method::GET, "/v1/queue").await?,
+        None => client.request(Method::GET, "/v1/queue").await?,
     };
 
     let row = |queue: QueueView| {
@@ -384,7 +384,7 @@ async fn change_jobs(
         all: arguments.all,
     };
     let response = client
-        .tell(
+        .request_with_body(
             Method::POST,
             &queue_api_path(&arguments.queue, suffix, &[]),
             &selection,

@@ -10,7 +10,7 @@ use ringfort_base::exit::Exit;
 use ringfort_diagnostics::doctor::offline;
 use ringfort_diagnostics::doctor::offline::OfflineError;
 use ringfort_diagnostics::recover;
-use ringfort_diagnostics::recover::{Outcome, Survey};
+use ringfort_diagnostics::recover::{RecoveryOutcome, Survey};
 
 /// `ringfort recover`.
 #[derive(Subcommand, Debug)]
@@ -53,7 +53,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     let mut outcome = recover::recover(&data, *accept_loss && !needs_confirmation)
         .await
         .map_err(failed)?;
-    if needs_confirmation && let Outcome::Surveyed(survey) = &outcome {
+    if needs_confirmation && let RecoveryOutcome::Surveyed(survey) = &outcome {
         show(survey, "will be given up", false);
         prompt::confirm(
             "After this, never start any of the lost machines again.",
@@ -63,15 +63,15 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
     }
 
     match outcome {
-        Outcome::Refused(reason) => Err(Failure::new(
+        RecoveryOutcome::Refused(reason) => Err(Failure::new(
             Exit::Unavailable,
             format!("{reason}; nothing was changed"),
         )),
-        Outcome::Finished => {
+        RecoveryOutcome::Finished => {
             output::note("an earlier recovery had not come to its end; it has now; start the node");
             Ok(())
         }
-        Outcome::Surveyed(survey) => {
+        RecoveryOutcome::Surveyed(survey) => {
             show(&survey, "would be given up", as_json);
             let advice = if survey.lost.is_empty() {
                 "nothing was changed. To give this up, run this command again with --accept-loss"
@@ -82,7 +82,7 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
             };
             Err(Failure::new(Exit::Denied, advice))
         }
-        Outcome::Recovered(survey) => {
+        RecoveryOutcome::Recovered(survey) => {
             show(&survey, "given up", as_json);
             let generation = survey.generation.saturating_add(1);
             let lost: Vec<String> = survey

@@ -121,7 +121,7 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
         }
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
         RegisterCommand::Show { id, state: false } => output::answer(
-            &client.ask(Method::GET, &id.path("")).await?,
+            &client.request(Method::GET, &id.path("")).await?,
             as_json,
             |view| print_ids(vec![view]),
         ),
@@ -206,7 +206,7 @@ async fn all_refused(client: &Client, path: &str) -> Result<Vec<RefusedView>, Fa
 }
 
 async fn change(client: &Client, method: Method, path: String, done: &str) -> Done {
-    client.ask(method, &path).await?;
+    client.request(method, &path).await?;
     output::note(done);
     Ok(())
 }

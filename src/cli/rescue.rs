@@ -90,7 +90,7 @@ async fn retry_start(config: &Config, state: State) -> Done {
     match state {
         State::Rescue => {
             let client = Client::new(Target::Socket(config.control_socket()), None);
-            client.ask(Method::POST, "/v1/rescue/again").await?;
+            client.request(Method::POST, "/v1/rescue/again").await?;
             output::note(
                 "the node is tried again now; where it fails once more its rescue console is back at once",
             );
@@ -109,7 +109,7 @@ async fn roll_back(config: &Config, state: State) -> Done {
     match state {
         State::Rescue => {
             Client::new(Target::Socket(config.control_socket()), None)
-                .ask(Method::POST, "/v1/rescue/back")
+                .request(Method::POST, "/v1/rescue/back")
                 .await?;
             output::note("this machine starts the previous release now");
         }

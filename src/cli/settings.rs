@@ -98,7 +98,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
             output::answer(
                 &client
-                    .tell(Method::PUT, &path(key), &PutSettingRequest { value })
+                    .request_with_body(Method::PUT, &path(key), &PutSettingRequest { value })
                     .await?,
                 as_json,
                 print_change,
@@ -113,28 +113,28 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             add(client, key, &read_value(key, Some(value), None)?, as_json).await
         }
         SettingCommand::Rm { key } => output::answer(
-            &client.ask(Method::DELETE, &path(key)).await?,
+            &client.request(Method::DELETE, &path(key)).await?,
             as_json,
             print_change,
         ),
         SettingCommand::Get { key } => output::answer(
-            &client.ask(Method::GET, &path(key)).await?,
+            &client.request(Method::GET, &path(key)).await?,
             as_json,
             print_one,
         ),
         SettingCommand::Contacts => output::answer(
-            &client.ask(Method::GET, "/v1/contacts").await?,
+            &client.request(Method::GET, "/v1/contacts").await?,
             as_json,
             print_contacts,
         ),
         SettingCommand::Ls => output::answer(
-            &client.ask(Method::GET, "/v1/settings").await?,
+            &client.request(Method::GET, "/v1/settings").await?,
             as_json,
             print_all,
         ),
         SettingCommand::Test { group } => {
             let test = client
-                .ask(Method::POST, &format!("{}/test", path(group)))
+                .request(Method::POST, &format!("{}/test", path(group)))
                 .await?;
             output::answer(&test, as_json, print_trials)?;
 
@@ -179,7 +179,9 @@ async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
         value: all.into_iter().collect(),
     };
     output::answer(
-        &client.tell(Method::PUT, &path(key), &request).await?,
+        &client
+            .request_with_body(Method::PUT, &path(key), &request)
+            .await?,
         as_json,
         print_change,
     )

@@ -10,7 +10,7 @@ use ringfort_diagnostics::shared::SharedView;
 
 pub async fn shared(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/shared").await?,
+        &client.request(Method::GET, "/v1/shared").await?,
         as_json,
         |SharedView { kinds, pieces, .. }| {
             print_fields(

@@ -212,17 +212,17 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
     let response = match command {
         SinkCommand::Ls => {
             return output::answer(
-                &client.ask(Method::GET, "/v1/sinks").await?,
+                &client.request(Method::GET, "/v1/sinks").await?,
                 as_json,
                 print_sinks,
             );
         }
         SinkCommand::Create(arguments) => create(client, arguments).await?,
         SinkCommand::Set(arguments) => set(client, arguments).await?,
-        SinkCommand::Show(sink) => client.ask(Method::GET, &sink.path("")).await?,
-        SinkCommand::Pause(sink) => client.ask(Method::POST, &sink.path("/pause")).await?,
-        SinkCommand::Resume(sink) => client.ask(Method::POST, &sink.path("/resume")).await?,
-        SinkCommand::Copy(sink) => client.ask(Method::POST, &sink.path("/copy")).await?,
+        SinkCommand::Show(sink) => client.request(Method::GET, &sink.path("")).await?,
+        SinkCommand::Pause(sink) => client.request(Method::POST, &sink.path("/pause")).await?,
+        SinkCommand::Resume(sink) => client.request(Method::POST, &sink.path("/resume")).await?,
+        SinkCommand::Copy(sink) => client.request(Method::POST, &sink.path("/copy")).await?,
         SinkCommand::Pull(arguments) => return pull::pull(client, arguments, as_json).await,
         SinkCommand::Balance(arguments) => {
             return balance::balance(client, arguments, as_json).await;
@@ -249,7 +249,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
         SinkCommand::Rm { sink, accept_loss } => {
             client
-                .ask(
+                .request(
                     Method::DELETE,
                     &sink.path(&format!("?accept_loss={accept_loss}")),
                 )
@@ -303,7 +303,9 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         document.single = false;
     }
 
-    let response = client.tell(Method::PUT, &sink.path(""), &document).await?;
+    let response = client
+        .request_with_body(Method::PUT, &sink.path(""), &document)
+        .await?;
     if current.has_authorization
         && !options.no_authorization
         && !read::<SinkView>(&response)?.has_authorization
@@ -326,7 +328,7 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
         let part: Affected = read(
             &client
-                .tell(Method::POST, path, &ParkRequest { ids })
+                .request_with_body(Method::POST, path, &ParkRequest { ids })
                 .await?,
         )?;
         total = Affected {
@@ -386,7 +388,7 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
         (
             read(
                 &client
-                    .tell(Method::POST, &sink.path("/resend"), &span)
+                    .request_with_body(Method::POST, &sink.path("/resend"), &span)
                     .await?,
             )?,
             0,
@@ -416,7 +418,7 @@ async fn change_parked(
     let affected = if arguments.all {
         read(
             &client
-                .tell(
+                .request_with_body(
                     Method::POST,
                     &path,
                     &ParkedSelection {

@@ -90,7 +90,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
                 behind: behind.clone(),
             };
             client
-                .tell(Method::POST, "/v1/site/invite", &request)
+                .request_with_body(Method::POST, "/v1/site/invite", &request)
                 .await?
         }
         SiteCommand::Link(LinkArguments {
@@ -107,14 +107,16 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
                 addresses: address.clone(),
                 merge: *merge,
             };
-            client.tell(Method::POST, "/v1/site/link", &request).await?
+            client
+                .request_with_body(Method::POST, "/v1/site/link", &request)
+                .await?
         }
-        SiteCommand::Show => client.ask(Method::GET, "/v1/site").await?,
-        SiteCommand::Compare => client.ask(Method::POST, "/v1/site/compare").await?,
-        SiteCommand::Copy => client.ask(Method::POST, "/v1/site/copy").await?,
+        SiteCommand::Show => client.request(Method::GET, "/v1/site").await?,
+        SiteCommand::Compare => client.request(Method::POST, "/v1/site/compare").await?,
+        SiteCommand::Copy => client.request(Method::POST, "/v1/site/copy").await?,
         SiteCommand::Rm { accept_loss } => {
             client
-                .ask(
+                .request(
                     Method::DELETE,
                     &format!("/v1/site?accept_loss={accept_loss}"),
                 )

@@ -187,17 +187,23 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
     let response = match command {
         SourceCommand::Ls => {
             return output::answer(
-                &client.ask(Method::GET, "/v1/sources").await?,
+                &client.request(Method::GET, "/v1/sources").await?,
                 as_json,
                 print_sources,
             );
         }
         SourceCommand::Create(arguments) => create(client, arguments).await?,
         SourceCommand::Set(arguments) => set(client, arguments).await?,
-        SourceCommand::Show(source) => client.ask(Method::GET, &source.path("")).await?,
-        SourceCommand::Run(source) => client.ask(Method::POST, &source.path("/run")).await?,
-        SourceCommand::Pause(source) => client.ask(Method::POST, &source.path("/pause")).await?,
-        SourceCommand::Resume(source) => client.ask(Method::POST, &source.path("/resume")).await?,
+        SourceCommand::Show(source) => client.request(Method::GET, &source.path("")).await?,
+        SourceCommand::Run(source) => client.request(Method::POST, &source.path("/run")).await?,
+        SourceCommand::Pause(source) => {
+            client.request(Method::POST, &source.path("/pause")).await?
+        }
+        SourceCommand::Resume(source) => {
+            client
+                .request(Method::POST, &source.path("/resume"))
+                .await?
+        }
         SourceCommand::Approve { source, sha256 } => {
             let view: SourceView = client.get(&source.path("")).await?;
             let nothing_held = || {
@@ -215,7 +221,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
                 .ok_or_else(nothing_held)?;
 
             client
-                .tell(
+                .request_with_body(
                     Method::POST,
                     &source.path("/approve"),
                     &SourceApproval {
@@ -225,7 +231,7 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
                 .await?
         }
         SourceCommand::Rm(source) => {
-            client.ask(Method::DELETE, &source.path("")).await?;
+            client.request(Method::DELETE, &source.path("")).await?;
             output::note(format_args!(
                 "source {} is removed; its bucket stays",
                 source.name
@@ -277,7 +283,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
     }
 
     let response = client
-        .tell(Method::PUT, &source.path(""), &document)
+        .request_with_body(Method::PUT, &source.path(""), &document)
         .await?;
     if current.has_secret
         && !options.no_secret

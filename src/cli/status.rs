@@ -32,11 +32,11 @@ const CAUSES_SHOWN: usize = 3;
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
-    let mut status = client.ask(Method::GET, "/v1/status").await?;
+    let mut status = client.request(Method::GET, "/v1/status").await?;
     if as_json {
         // The verdict is null if the node cannot give one, as before release 0.5.0.
         let verdict = client
-            .ask(Method::GET, "/v1/verdict")
+            .request(Method::GET, "/v1/verdict")
             .await
             .unwrap_or_default();
         if let Some(fields) = status.as_object_mut() {
@@ -51,7 +51,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
 
     // If the others cannot be asked, this machine's alarms are all that is known.
     let all = client
-        .ask(Method::GET, "/v1/alarms")
+        .request(Method::GET, "/v1/alarms")
         .await
         .ok()
         .map(|all| read::<AllAlarms>(&all))

@@ -134,14 +134,14 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
     let task = match command {
         TaskCommand::Ls => {
             return output::answer(
-                &client.ask(Method::GET, "/v1/tasks").await?,
+                &client.request(Method::GET, "/v1/tasks").await?,
                 as_json,
                 print_tasks,
             );
         }
         TaskCommand::Create(arguments) => create(client, arguments).await?,
         TaskCommand::Set(arguments) => set(client, arguments).await?,
-        TaskCommand::Show(task) => client.ask(Method::GET, &task.path("")).await?,
+        TaskCommand::Show(task) => client.request(Method::GET, &task.path("")).await?,
         TaskCommand::Runs {
             task,
             limit,
@@ -151,13 +151,17 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
                 &task.path("/runs"),
                 &[("limit", Some(limit)), ("before", before.as_deref())],
             );
-            return output::answer(&client.ask(Method::GET, &path).await?, as_json, print_runs);
+            return output::answer(
+                &client.request(Method::GET, &path).await?,
+                as_json,
+                print_runs,
+            );
         }
-        TaskCommand::Run(task) => client.ask(Method::POST, &task.path("/run")).await?,
-        TaskCommand::Pause(task) => client.ask(Method::POST, &task.path("/pause")).await?,
-        TaskCommand::Resume(task) => client.ask(Method::POST, &task.path("/resume")).await?,
+        TaskCommand::Run(task) => client.request(Method::POST, &task.path("/run")).await?,
+        TaskCommand::Pause(task) => client.request(Method::POST, &task.path("/pause")).await?,
+        TaskCommand::Resume(task) => client.request(Method::POST, &task.path("/resume")).await?,
         TaskCommand::Rm(task) => {
-            client.ask(Method::DELETE, &task.path("")).await?;
+            client.request(Method::DELETE, &task.path("")).await?;
             output::note(format_args!("task {} is removed", task.name));
             return Ok(());
         }
@@ -196,12 +200,14 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         document.call = None;
     }
 
-    client.tell(Method::PUT, &path, &document).await
+    client
+        .request_with_body(Method::PUT, &path, &document)
+        .await
 }
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {
     output::answer(
-        &client.ask(Method::GET, "/v1/programs").await?,
+        &client.request(Method::GET, "/v1/programs").await?,
         as_json,
         |Programs { programs }| {
             let row = |program: ProgramView| {

@@ -50,7 +50,7 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
     let query = given.collect::<Vec<_>>().join("&");
 
     let response = client
-        .ask(Method::GET, &format!("/v1/timeline?{query}"))
+        .request(Method::GET, &format!("/v1/timeline?{query}"))
         .await?;
     output::answer(
         &response,

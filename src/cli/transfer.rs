@@ -18,8 +18,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::backup::progress::showing;
-use crate::client::{Answer, Client, escape};
+use crate::backup::progress::with_job_progress;
+use crate::client::{Client, NodeResponse, escape};
 use crate::output::{Done, Failure};
 use crate::transfer::source::{ImportFile, Source};
 use crate::{client, output};
@@ -305,7 +305,7 @@ pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failur
         sending.plain,
     );
     let job = sending.job.clone().map(|name| (name, progress.clone()));
-    Box::pin(showing(
+    Box::pin(with_job_progress(
         client,
         job,
         send_and_follow(client, sending, progress),
@@ -360,12 +360,12 @@ async fn send_and_follow(
 
 /// Reads the progress lines of an import until its report arrives.
 async fn follow(
-    mut response: Answer,
+    mut response: NodeResponse,
     progress: &mut Progress,
     rejected: &mut RejectedRows,
 ) -> Result<Value, Failure> {
     let mut ready = Vec::new();
-    while let Some(piece) = response.piece().await? {
+    while let Some(piece) = response.read_chunk().await? {
         ready.extend_from_slice(&piece);
         while let Some(end) = ready.iter().position(|byte| *byte == b'\n') {
             let rest = ready.split_off(end + 1);
@@ -739,7 +739,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         ..failure
     };
     let copy = async {
-        while let Some(piece) = response.piece().await.map_err(broken)? {
+        while let Some(piece) = response.read_chunk().await.map_err(broken)? {
             let written = match &mut encoder {
                 Some(encoder) => encoder
                     .write_all(&piece)
@@ -750,7 +750,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
         }
         Ok::<(), Failure>(())
     };
-    Box::pin(showing(client, job, copy)).await?;
+    Box::pin(with_job_progress(client, job, copy)).await?;
 
     if let Some(encoder) = encoder {
         let trailer = encoder.finish().map_err(failed)?;

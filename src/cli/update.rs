@@ -63,7 +63,9 @@ pub enum UpdateCommand {
 
 pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: bool) -> Done {
     let (view, should_follow) = match command {
-        None | Some(UpdateCommand::Status) => (client.ask(Method::GET, "/v1/update").await?, false),
+        None | Some(UpdateCommand::Status) => {
+            (client.request(Method::GET, "/v1/update").await?, false)
+        }
         Some(UpdateCommand::Apply {
             from,
             no_wait,
@@ -110,7 +112,7 @@ pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -
 
 async fn send_action(client: &Client, action: &str) -> Result<Value, Failure> {
     client
-        .ask(Method::POST, &format!("/v1/update/{action}"))
+        .request(Method::POST, &format!("/v1/update/{action}"))
         .await
 }
 
@@ -167,7 +169,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
 /// Downloads the newest release from a vendor's list. The machine verifies it like any uploaded
 /// file.
 async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
-    let (proxy, authorities) = RunArguments::default().load()?.way_out();
+    let (proxy, authorities) = RunArguments::default().load()?.vendor_proxy_and_ca();
     let vendor = Vendor {
         url,
         proxy,
@@ -240,7 +242,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
-        match client.ask(Method::GET, "/v1/update").await {
+        match client.request(Method::GET, "/v1/update").await {
             Ok(next) => (view, failed_polls) = (next, 0),
             Err(_restarting) if failed_polls < FAILED_POLLS_MAX => failed_polls += 1,
             Err(failure) => return Err(failure),

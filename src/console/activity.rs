@@ -7,7 +7,7 @@ use axum::http::Uri;
 
 use crate::alarms::{AlarmView, Names};
 use crate::crashes::Group;
-use crate::logs::Row;
+use crate::logs::LogRow;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{alarms, crashes, logs, page, show};
 use ringfort_base::id::NodeId;
@@ -115,7 +115,7 @@ struct ActivityView {
     active_alarms: Vec<AlarmView>,
     /// The entries of the timeline, newest first.
     changes: Vec<EntryView>,
-    lines: Vec<Row>,
+    lines: Vec<LogRow>,
     crashes: Vec<Group>,
 }
 
@@ -180,7 +180,7 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     entries
 }
 
-async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<Row>, Problem> {
+async fn lines(node: &Node, search: &Search, level: &str) -> Result<Vec<LogRow>, Problem> {
     logs::newest_rows(node, &search.query_for(logs::LOGS, level)?, ROWS_MAX).await
 }
 

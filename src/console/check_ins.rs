@@ -10,7 +10,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::settings::updates;
 use crate::{app, page, show};
 use ringfort_http::problem::Problem;
-use ringfort_hub::offers::{Step, TakenOffer};
+use ringfort_hub::offers::{OfferAction, TakenOffer};
 use ringfort_hub::view::HubView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -75,7 +75,7 @@ pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> 
     match Box::pin(node.hub.take_offer(
         &visit.caller,
         kind,
-        Step::Check,
+        OfferAction::Check,
         (Some(form.text("version")), None),
     ))
     .await?

@@ -12,7 +12,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
 use ringfort_base::sort;
 use ringfort_features::documents::view::{DocumentView, VersionView};
-use ringfort_features::documents::{Terms, content, need_to_change};
+use ringfort_features::documents::{VersionOptions, content, need_to_change};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -158,7 +158,12 @@ impl Editor {
     }
 
     /// Returns the version's number, and whether it is new.
-    async fn save(&self, node: &Node, visit: &Visit, terms: Terms) -> Result<(u64, bool), Problem> {
+    async fn save(
+        &self,
+        node: &Node,
+        visit: &Visit,
+        terms: VersionOptions,
+    ) -> Result<(u64, bool), Problem> {
         let content = content::check(&self.name, &self.content_type, self.text.as_bytes(), false);
         let content = content.map_err(|error| Problem::from(error).in_field("text"))?;
 
@@ -178,7 +183,7 @@ impl Editor {
     }
 }
 
-fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<Terms, Problem> {
+fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<VersionOptions, Problem> {
     let from_ms = form.period("from")?.map(|from| from.first_ms);
 
     // The leader checks this too, but its refusal names no field on other machines.
@@ -188,7 +193,7 @@ fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<Terms, Probl
             "this time is in the past, and history does not change",
         ));
     }
-    Ok(Terms { from_ms, based_on })
+    Ok(VersionOptions { from_ms, based_on })
 }
 
 fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
@@ -473,7 +478,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 &visit.caller,
                 &name,
                 None,
-                Terms {
+                VersionOptions {
                     from_ms: None,
                     based_on,
                 },
@@ -563,7 +568,7 @@ async fn change_rule(node: &Node, visit: &Visit, form: &Form) -> Answer {
         .save(
             node,
             visit,
-            Terms {
+            VersionOptions {
                 from_ms: None,
                 based_on: Some(version),
             },

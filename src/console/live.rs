@@ -75,7 +75,7 @@ pub(crate) async fn stream(
     }
 
     let permit = node.permits.enter_live(&visitor.visit.caller)?;
-    let beat = node.sampler.beat();
+    let beat = node.sampler.sample_counter();
     let sent = BTreeMap::new();
     let live = LiveStream {
         node,

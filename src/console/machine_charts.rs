@@ -87,7 +87,8 @@ impl Slots {
             }
         }
 
-        let mut slot_samples: SlotSamples = slots.into_iter().map(Sample::together).collect();
+        let mut slot_samples: SlotSamples =
+            slots.into_iter().map(Sample::merge_consecutive).collect();
         // A sample that was taken a moment late leaves one slot empty. Fill a gap of a single slot
         // with the slot before it.
         for index in 1..slot_samples.len() {
@@ -222,7 +223,7 @@ impl Slots {
             let samples = Self::samples_in(slot_samples, slot)
                 .filter_map(|sample| sample.operations.get(index).copied());
             samples
-                .reduce(|one, other| one.and(&other))
+                .reduce(|one, other| one.merged_with(&other))
                 .and_then(|all| figure(&all))
                 .map(f64::from)
         };

@@ -35,7 +35,7 @@ fn render(uri: &Uri, headers: &HeaderMap) -> Answer {
     let visit = Visit {
         path: uri.path(),
         query: &query,
-        here: url,
+        current_url: url,
         theme: Theme::of(headers).name(),
         asset: asset::url,
     };

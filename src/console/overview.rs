@@ -189,7 +189,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
     );
     let names = node.control.node_names();
 
-    let mut verdict = node.verdicts.judge(snapshot.as_deref(), &alarms);
+    let mut verdict = node.verdicts.evaluate(snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
         verdict.state = verdict::State::Degraded;
         "This machine takes no new requests, because it is stopping.".clone_into(&mut verdict.text);

@@ -4,7 +4,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::fleets::devices::{self, Place, Standing};
+use crate::fleets::devices::{self, IdPattern, Standing};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
@@ -31,7 +31,7 @@ struct PresencePage {
     departed: Vec<Departure>,
     departed_count: u64,
     /// The patterns of fleets in this bucket, if the visitor may see fleets.
-    places: Vec<(String, Place)>,
+    places: Vec<(String, IdPattern)>,
     /// The URL of this page with the bucket and the prefix.
     url: String,
     first: Option<String>,
@@ -62,11 +62,11 @@ impl PresencePage {
     }
 }
 
-fn places(node: &Node, bucket: &str) -> Vec<(String, Place)> {
+fn places(node: &Node, bucket: &str) -> Vec<(String, IdPattern)> {
     let state = node.control.state();
     let mut places = Vec::new();
     for (name, fleet) in state.sections.fleets.iter() {
-        let in_bucket = Place::all_of(&fleet.definition)
+        let in_bucket = IdPattern::all_of(&fleet.definition)
             .into_iter()
             .filter(|place| place.bucket == bucket);
         places.extend(in_bucket.map(|place| (name.clone(), place)));

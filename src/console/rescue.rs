@@ -92,7 +92,7 @@ fn routes() -> Vec<Route<Rescue>> {
             pages::crashes,
         ),
         Route::get(
-            crashes::ONE,
+            crashes::REPORT,
             Need::Observe,
             "One crash report",
             pages::crash,

@@ -17,7 +17,9 @@ use ringfort_base::time::WallTime;
 use ringfort_base::units;
 use ringfort_diagnostics::series::Range;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
-use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
+use ringfort_features::sinks::{
+    EventSelection, Listing, SinkAction, SinkOrder, check_name, may_define,
+};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -353,8 +355,8 @@ async fn apply_action(
         ))
     };
     let parked = || match form.text("id") {
-        "all" => Selection::All,
-        id => Selection::Ids(vec![id.to_owned()]),
+        "all" => EventSelection::All,
+        id => EventSelection::Ids(vec![id.to_owned()]),
     };
 
     match action {
@@ -369,20 +371,24 @@ async fn apply_action(
         }
         "park" => {
             order(
-                Order::Park,
-                Selection::Ids(vec![form.text("id").trim().to_owned()]),
+                SinkOrder::Park,
+                EventSelection::Ids(vec![form.text("id").trim().to_owned()]),
             )
             .await
         }
-        "retry" => order(Order::Retry, parked()).await,
-        "drop" => order(Order::Drop, parked()).await,
+        "retry" => order(SinkOrder::Retry, parked()).await,
+        "drop" => order(SinkOrder::Drop, parked()).await,
         "resend" => {
             let (from_ms, to_ms) = span(
                 Some(form.text("from")),
                 non_empty(form.text("to")),
                 WallTime::now().as_millis(),
             )?;
-            order(Order::Resend, Selection::Between { from_ms, to_ms }).await
+            order(
+                SinkOrder::Resend,
+                EventSelection::Between { from_ms, to_ms },
+            )
+            .await
         }
         _ => Err(Problem::new(
             StatusCode::NOT_FOUND,

@@ -24,10 +24,10 @@ use ringfort_config::Config;
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::supervisor;
 use ringfort_diagnostics::supervisor::Signals;
-use ringfort_diagnostics::supervisor::service::Beat;
+use ringfort_diagnostics::supervisor::service::SystemdWatchdog;
 use ringfort_http::handover;
 use ringfort_http::handover::Pair;
-use ringfort_observe::rescue::{Lives, Next};
+use ringfort_observe::rescue::{EarlyExits, RestartDecision};
 use ringfort_proto::control::update::CRASH_LOOP;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{Choice, Slots, Trial};
@@ -56,7 +56,7 @@ enum RunOutcome {
     /// The launcher exits with this status.
     Finished(u8),
     /// Another release is to start.
-    Next,
+    RestartDecision,
 }
 
 struct Launcher {
@@ -73,7 +73,7 @@ struct Launcher {
     /// A release that could not take over as the launcher.
     failed_takeover: Option<String>,
     /// The recent crashes of a release that has passed its probation, to detect a crash loop.
-    crash_history: Lives,
+    crash_history: EarlyExits,
 }
 
 /// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which
@@ -153,7 +153,7 @@ impl Launcher {
             signals: Signals::new()?,
             unusable: None,
             failed_takeover: None,
-            crash_history: Lives::default(),
+            crash_history: EarlyExits::default(),
         })
     }
 
@@ -169,7 +169,7 @@ impl Launcher {
                         supervisor::run(&self.arguments, &self.data, logs, &self.environment())
                             .await?;
                     if code == Exit::Switched.code() {
-                        RunOutcome::Next
+                        RunOutcome::RestartDecision
                     } else {
                         RunOutcome::Finished(code)
                     }
@@ -188,7 +188,7 @@ impl Launcher {
         match outcome {
             RunOutcome::Finished(code) => Some(*code),
             // A stop signal may have arrived while nothing was waiting for one.
-            RunOutcome::Next => self.stop_requested().then_some(Exit::Ok.code()),
+            RunOutcome::RestartDecision => self.stop_requested().then_some(Exit::Ok.code()),
         }
     }
 
@@ -327,7 +327,7 @@ impl Launcher {
         trial: Option<&Trial>,
     ) -> io::Result<RunOutcome> {
         let began = time::mono();
-        let mut beat = trial.and_then(|_trial| Beat::begin());
+        let mut beat = trial.and_then(|_trial| SystemdWatchdog::start_feeding());
         let is_newer = release::is_newer(release, release::own());
 
         let client = Client::new(Target::Socket(self.socket.clone()), None);
@@ -342,8 +342,8 @@ impl Launcher {
                     output.wait_for_eof().await;
                     if is_probation_over && !supervisor::is_crash(status) {
                         let code = exit_code(status);
-                        self.crash_history = Lives::default();
-                        return Ok(if code == Exit::Switched.code() { RunOutcome::Next } else { RunOutcome::Finished(code) });
+                        self.crash_history = EarlyExits::default();
+                        return Ok(if code == Exit::Switched.code() { RunOutcome::RestartDecision } else { RunOutcome::Finished(code) });
                     }
 
                     let reason = output.report_crash(&self.data, release, status, uptime);
@@ -396,15 +396,15 @@ impl Launcher {
         tracing::error!(reason, "the release ended together with its supervisor");
         match self
             .crash_history
-            .ended(uptime, WallTime::now().as_millis())
+            .record_exit(uptime, WallTime::now().as_millis())
         {
-            Next::Again(pause) => tokio::time::sleep(pause).await,
-            Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
-                self.crash_history = Lives::default()
+            RestartDecision::Again(pause) => tokio::time::sleep(pause).await,
+            RestartDecision::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
+                self.crash_history = EarlyExits::default()
             }
-            Next::Rescue => return RunOutcome::Finished(exit_code(status)),
+            RestartDecision::Rescue => return RunOutcome::Finished(exit_code(status)),
         }
-        RunOutcome::Next
+        RunOutcome::RestartDecision
     }
 
     /// Records that the release has failed its probation or cannot be executed, so that another one
@@ -419,7 +419,7 @@ impl Launcher {
         if let Err(error) = slots.write(&self.data) {
             tracing::error!(%error, "cannot record the failure; the release may be tried once more");
         }
-        RunOutcome::Next
+        RunOutcome::RestartDecision
     }
 
     /// Changes and persists the record of which release runs. Retries for a while, because space

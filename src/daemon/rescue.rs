@@ -21,7 +21,7 @@ use ringfort_cli::output::Failure;
 use ringfort_config::Config;
 use ringfort_console::rescue as pages;
 use ringfort_diagnostics::logs::Logs;
-use ringfort_diagnostics::rescue::{AGAIN, Rescue, RescueOptions};
+use ringfort_diagnostics::rescue::{EXIT_RETRY, Rescue, RescueOptions};
 use ringfort_diagnostics::supervisor;
 use ringfort_http::server::Listeners;
 use ringfort_http::tls::Tls;
@@ -93,7 +93,7 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         age_key,
     });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
-    rescue.keep_log(logs);
+    rescue.persist_log(logs);
 
     let listeners = bind(config).await?;
     let addresses: Vec<String> = listeners
@@ -106,7 +106,7 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         ends,
         "the rescue console is served; nothing is served to devices"
     );
-    supervisor::service::is_ready();
+    supervisor::service::notify_ready();
 
     let (stop, stopped) = watch::channel(false);
     let router = front::assemble(
@@ -114,11 +114,11 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         vec![documents::route_set(), pages::route_set()],
     );
     let serving = worker::vital("serve", listeners.serve(router, None, stopped));
-    let mut retry_requested = pin!(rescue.asked_again());
+    let mut retry_requested = pin!(rescue.wait_for_retry());
     let exit = loop {
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
-            () = &mut retry_requested => break AGAIN,
+            () = &mut retry_requested => break EXIT_RETRY,
             // The supervisor receives SIGHUP too, and starts a worker process with the current
             // configuration.
             _received = signals.hangup.recv() => {}

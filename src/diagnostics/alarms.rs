@@ -29,7 +29,7 @@ use ringfort_cluster::last_words::PeerExits;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
-    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, detect, machine_prefix,
+    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, detect, fold, machine_prefix,
 };
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;

@@ -144,9 +144,9 @@ impl Availability {
             });
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching {
-                SinceLastCheck::Watching
+                SinceLastCheck::Running
             } else {
-                SinceLastCheck::Away
+                SinceLastCheck::Stopped
             };
             let is_new =
                 !dates::is_too_early(now_ms) && self.record.lock().observe(now_ms, since, cause);

@@ -175,7 +175,11 @@ impl Contacts {
 
         let (lists, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Contacts, DIAGNOSIS_TIMEOUT, self.local_contacts())
+            .ask_all(
+                DiagnosisQuery::Contacts,
+                DIAGNOSIS_TIMEOUT,
+                self.local_contacts(),
+            )
             .await;
 
         let mut machines_by_contact = BTreeMap::<Contact, BTreeSet<String>>::new();

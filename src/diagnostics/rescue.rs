@@ -26,12 +26,12 @@ use ringfort_store::{data_dir, identity};
 
 mod bundle;
 pub mod examine;
-pub mod summary;
 pub mod people;
+pub mod summary;
 
 use examine::{Examiner, ExaminingView};
-use summary::{DataLocation, LOCK_CHECK, Overview};
 use people::SignIns;
+use summary::{DataLocation, LOCK_CHECK, Overview};
 
 /// How long a disk operation may take before the disk is reported as unresponsive.
 const RESCUE_DISK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,7 +13,7 @@ use ringfort_base::sort;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::shared;
-use ringfort_observe::shared::{PieceSize, Id, Kind, PIECES};
+use ringfort_observe::shared::{Id, Kind, PIECES, PieceSize};
 use ringfort_proto::cluster::member::view::Link;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::Runtime;
@@ -101,7 +101,8 @@ impl SharedState {
         );
         sort::by_key(&mut pieces, |piece| piece.kind);
 
-        let control_sizes: BTreeMap<Id, PieceSize> = shared::piece_sizes(&state).into_iter().collect();
+        let control_sizes: BTreeMap<Id, PieceSize> =
+            shared::piece_sizes(&state).into_iter().collect();
         let piece_view = |piece: &shared::Piece| {
             let (entries, bytes) = match control_sizes.get(&piece.id) {
                 Some(held) => (Some(held.entries), Some(held.bytes)),

@@ -52,7 +52,11 @@ impl Skew {
         let local_counts = async { self.local_key_counts(bucket) };
         let (responses, _) = self
             .cluster
-            .ask_all(DiagnosisQuery::KeyCounts(bucket), DIAGNOSIS_TIMEOUT, local_counts)
+            .ask_all(
+                DiagnosisQuery::KeyCounts(bucket),
+                DIAGNOSIS_TIMEOUT,
+                local_counts,
+            )
             .await;
 
         // Replicas may lag, so use the highest count of each partition.

@@ -86,7 +86,9 @@ pub async fn run(
                 None
             }
             AfterExit::Exit(code) => Some(code),
-            AfterExit::Restart(RestartDecision::Again(pause)) => supervisor.pause_before_restart(pause).await,
+            AfterExit::Restart(RestartDecision::Again(pause)) => {
+                supervisor.pause_before_restart(pause).await
+            }
             AfterExit::Restart(RestartDecision::Rescue)
                 if fall_back(data, CRASH_LOOP, supervisor.last_reason()) =>
             {
@@ -208,8 +210,8 @@ impl Supervisor<'_> {
         let Some(mut report) = watched.exit_report(status, stop_requested) else {
             return;
         };
-        report.rescue =
-            matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue)) && !may_fall_back(self.data);
+        report.rescue = matches!(after_exit, AfterExit::Restart(RestartDecision::Rescue))
+            && !may_fall_back(self.data);
         if is_refused {
             self.refused_start_report = Some(report.clone());
         }

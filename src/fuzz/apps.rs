@@ -17,7 +17,7 @@ use ringfort_engine::wire::{self, ToNode};
 use ringfort_features::fleets::jwt;
 use ringfort_features::sinks::verdict;
 use ringfort_features::sources::fetch;
-use ringfort_http::range::{self, Wanted};
+use ringfort_http::range::{self, RequestedRange};
 use ringfort_manual::Visit;
 use ringfort_net::call;
 use ringfort_observe::alarm::remedy;
@@ -105,7 +105,7 @@ pub fn rows(bytes: &[u8]) {
     let headers =
         HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
-        if let Wanted::Part(part) = range::wanted(&headers, b"\"a\"", size) {
+        if let RequestedRange::Part(part) = range::requested(&headers, b"\"a\"", size) {
             assert!(part.start < part.end && part.end <= size);
         }
     }
@@ -157,7 +157,7 @@ pub fn search(bytes: &[u8]) {
     let visit = Visit {
         path: ringfort_manual::HOME,
         query,
-        here: query,
+        current_url: query,
         theme: "auto",
         asset: str::to_owned,
     };

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use ringfort_apps::call::WebCaller;
 use ringfort_apps::host::NestedCaller;
 use ringfort_features::fleets;
-use ringfort_features::fleets::ShutOut;
+use ringfort_features::fleets::AdmissionError;
 
 use crate::admission::RequestPermits;
 use crate::count::{self, RequestTracker};
@@ -451,15 +451,15 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 }
 
 /// The refusal for a device that is not admitted.
-pub fn device_refusal(node: &Node, reason: ShutOut) -> Problem {
+pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
     match reason {
-        ShutOut::Invalid(reason) => reject_credential(node, BadToken::Unknown, &reason),
-        ShutOut::Blocked => Problem::new(
+        AdmissionError::Invalid(reason) => reject_credential(node, BadToken::Unknown, &reason),
+        AdmissionError::Blocked => Problem::new(
             StatusCode::UNAUTHORIZED,
             "device_blocked",
             "an admin has blocked this device",
         ),
-        ShutOut::TooFast { rate, wait_s } => {
+        AdmissionError::TooFast { rate, wait_s } => {
             let detail =
                 format!("this device may send {rate} requests a second; nothing was changed");
             Problem {

@@ -59,7 +59,7 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
         let text = "it names another host than this node";
         node.refusals.record_rejection(Rejection {
             code,
-            fault: Fault::Theirs,
+            fault: Fault::Client,
             text,
             bucket: None,
             from,

@@ -70,7 +70,7 @@ pub fn as_document(_rescue: &Rescue, problem: Problem, _request: &RefusedRequest
 }
 
 async fn enter(State(gate): State<RescueGate>, mut request: Request, next: Next) -> Response {
-    if let Err(problem) = host::check_by(&request, |name| gate.rescue.is_called(name)) {
+    if let Err(problem) = host::check_by(&request, |name| gate.rescue.has_name(name)) {
         return gate::wrong_host_response(problem);
     }
 
@@ -138,7 +138,7 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
 }
 
 async fn not_served(State(gate): State<RescueGate>, request: Request) -> Response {
-    let response = match host::check_by(&request, |name| gate.rescue.is_called(name)) {
+    let response = match host::check_by(&request, |name| gate.rescue.has_name(name)) {
         Ok(()) => refuse_unserved(&gate, &request),
         Err(problem) => gate::wrong_host_response(problem),
     };

@@ -431,7 +431,7 @@ impl Server {
             node.refusals.record_rejection(Rejection {
                 bucket: None,
                 code,
-                fault: Fault::Theirs,
+                fault: Fault::Client,
                 text,
                 from: Some(from),
                 counted: false,

@@ -39,7 +39,7 @@ use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
-use ringfort_proto::kv::strong::wire::{Decided, StrongRequest, Step};
+use ringfort_proto::kv::strong::wire::{Decided, Step, StrongRequest};
 use ringfort_proto::message::{self, Response, Why, WireKey};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;

@@ -7,7 +7,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::history::HistoryMark;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{
     Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why,
 };
@@ -178,11 +178,11 @@ impl Node {
                 self.handle_diagnosis_request(from, *request).await,
             ))
         } else if let Request::Task(request) = request {
-            Response::Task(Box::new(self.tasks.answer(*request).await))
+            Response::Task(Box::new(self.tasks.handle_request(*request).await))
         } else if let Request::Sink(request) = request {
-            Response::Sink(Box::new(self.sinks.answer(*request).await))
+            Response::Sink(Box::new(self.sinks.handle_request(*request).await))
         } else if let Request::Lease { job, ask } = request {
-            Response::Lease(self.cache.answer(job, ask).await)
+            Response::Lease(self.cache.handle_request(job, ask).await)
         } else if let Request::SignedOff { bucket, id } = request {
             self.presence.signed_off(bucket, &id);
             Response::Received
@@ -234,7 +234,9 @@ impl Node {
                     .pop();
                 merged.unwrap_or(Merged::Refused).response(round)
             }
-            Request::Index(request) => Box::pin(self.indexes.answer(frame.epoch, *request)).await,
+            Request::Index(request) => {
+                Box::pin(self.indexes.handle_request(frame.epoch, *request)).await
+            }
             Request::Merges(merges) => {
                 Response::Merged(self.replica.merge(&view, merges, frame.steady_ms).await)
             }
@@ -354,7 +356,7 @@ impl Node {
                     self.membership.dial_at(node, addresses);
                 }
             }
-            Ok(Notice::Site(news)) => self.site.hear(*news),
+            Ok(Notice::Site(news)) => self.site.handle_news(*news),
             Ok(Notice::YouHad(remembered)) => self.durability.handle_loss_notice(from, remembered),
             Ok(Notice::EarlierStart(start)) => self.restarts.exceed_start(start),
             Ok(Notice::LastWords { reason }) => self.ends.handle_last_words(from, reason),
@@ -377,17 +379,17 @@ impl Node {
             DiagnosisRequest::KeepCrash(report) => {
                 self.crash_reports.keep_crash(from, &report.0).await
             }
-            DiagnosisRequest::Inside => self.introspection.answer_inside().await,
+            DiagnosisRequest::Inside => self.introspection.handle_report_request().await,
             DiagnosisRequest::Lines(request) => self.log_search.find_lines(*request).await,
-            DiagnosisRequest::LogEnd { log } => self.black_box.box_end(from, log).await,
+            DiagnosisRequest::LogEnd { log } => self.black_box.handle_log_end(from, log).await,
             DiagnosisRequest::KeepLines { log, lines } => {
-                self.black_box.keep_lines(from, log, lines).await
+                self.black_box.handle_keep_lines(from, log, lines).await
             }
             DiagnosisRequest::SetLevel {
                 target,
                 level,
                 for_ms,
-            } => self.log_search.set_level_here(&target, level, for_ms),
+            } => self.log_search.set_local_level(&target, level, for_ms),
             DiagnosisRequest::Alarms => self.alarms.alarms_response(),
             DiagnosisRequest::LogTail { of, log, lines_max } => {
                 self.black_box.log_tail(of, &log, lines_max).await
@@ -396,9 +398,9 @@ impl Node {
                 self.crash_reports.search_crashes(&search).await
             }
             DiagnosisRequest::Activity { span_s, partitions } => {
-                self.activities.activity_to_tell(span_s, partitions)
+                self.activities.activity_response(span_s, partitions)
             }
-            DiagnosisRequest::Boxes => self.black_box.answer_boxes().await,
+            DiagnosisRequest::Boxes => self.black_box.boxes_response().await,
             DiagnosisRequest::ReleasePiece { release, offset } => {
                 self.updates.release_piece(release, offset).await
             }
@@ -417,7 +419,11 @@ impl Node {
         }
     }
 
-    async fn handle_diagnostic_query(&self, from: NodeId, query: DiagnosisQuery) -> DiagnosisResponse {
+    async fn handle_diagnostic_query(
+        &self,
+        from: NodeId,
+        query: DiagnosisQuery,
+    ) -> DiagnosisResponse {
         match query {
             DiagnosisQuery::Refusals => answer(&self.refusals.local_refusal_rows()),
             DiagnosisQuery::Availability => answer(&self.availability.record()),
@@ -425,8 +431,12 @@ impl Node {
             DiagnosisQuery::BackupChunk { name, offset } => {
                 self.backups.handle_chunk_request(&name, offset).await
             }
-            DiagnosisQuery::FormResult { user, id } => answer(&self.form_results.take_local(&user, &id)),
-            DiagnosisQuery::PlannedPackage(sha256) => self.deployments.handle_package_request(&sha256),
+            DiagnosisQuery::FormResult { user, id } => {
+                answer(&self.form_results.take_local(&user, &id))
+            }
+            DiagnosisQuery::PlannedPackage(sha256) => {
+                self.deployments.handle_package_request(&sha256)
+            }
             DiagnosisQuery::CrashesSince(since_ms) => {
                 answer(&self.crash_reports.local_reports_since(since_ms).await)
             }
@@ -439,13 +449,17 @@ impl Node {
                 answer(&self.repair.scrubber.are_tables_intact(max_age_ms))
             }
             DiagnosisQuery::Dependencies => answer(&self.trends.local_dependencies()),
-            DiagnosisQuery::Devices(request) => self.fleets.last_seen.handle_peer_request(request).await,
+            DiagnosisQuery::Devices(request) => {
+                self.fleets.last_seen.handle_peer_request(request).await
+            }
             DiagnosisQuery::Load => answer(&self.trends.own_load()),
             DiagnosisQuery::CheckIn => answer(&self.hub.ledger.last_check_in()),
-            DiagnosisQuery::Contacts => answer(&self.contacts.here().await),
-            DiagnosisQuery::NewAuthority(sha256) => self.trust.give(from, sha256).await,
+            DiagnosisQuery::Contacts => answer(&self.contacts.local_contacts().await),
+            DiagnosisQuery::NewAuthority(sha256) => {
+                self.trust.handle_new_authority_request(from, sha256).await
+            }
             DiagnosisQuery::App(request) => self.app.handle_peer_request(request).await,
-            DiagnosisQuery::Test(group) => answer(&self.trials.here(&group).await),
+            DiagnosisQuery::Test(group) => answer(&self.trials.test_locally(&group).await),
             DiagnosisQuery::Restart => match self.restarts.restart_on_request().await {
                 Ok(()) => answer(&()),
                 Err(reason) => DiagnosisResponse::Refused(reason),

@@ -75,7 +75,7 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         {
             // Otherwise `systemctl start` would block until the operator has started the next
             // machine.
-            service::is_ready();
+            service::notify_ready();
             remind_at = time::mono() + REMINDER_INTERVAL;
             tracing::warn!(
                 obstacle,

@@ -273,7 +273,8 @@ pub async fn open(
 
     let (way, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(Lanes::new(way.peers.clone()));
-    let (group, report) = open_group(&dir, &identity, journal_identity, &lanes, on_poison()).await?;
+    let (group, report) =
+        open_group(&dir, &identity, journal_identity, &lanes, on_poison()).await?;
     let opened = Opened {
         start,
         data: 0,
@@ -663,7 +664,14 @@ async fn open_group(
     };
 
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
-    let opened = Group::open(&dir.sub("control"), identity.node, journal_identity, lane, on_poison).await;
+    let opened = Group::open(
+        &dir.sub("control"),
+        identity.node,
+        journal_identity,
+        lane,
+        on_poison,
+    )
+    .await;
     let (group, report) = opened.map_err(NodeOpenError::Control)?;
 
     group.keep_copy(&dir.sub("control"), identity.cluster);

@@ -20,7 +20,7 @@ use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::trust::{Replacement, Step, TrustCommand};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{self, Authority, CurrentAuthority};
 use ringfort_runtime::cluster::Cluster;

@@ -21,7 +21,7 @@ use ringfort_features::files::{self, FileRef};
 use ringfort_features::watch::waiter::Waiter;
 use ringfort_http::admission::download::FileBody;
 use ringfort_http::problem::Problem;
-use ringfort_http::range::{self, Wanted};
+use ringfort_http::range::{self, RequestedRange};
 use ringfort_http::{etag, long_poll, path};
 use ringfort_kv::requests::Value;
 use ringfort_node::Node;
@@ -47,7 +47,7 @@ pub(super) async fn read(
 ) -> Result<Response, Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
-    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = long_poll::requested(&query, &headers)?;
     let file = super::resolve_bucket(&node, &bucket).await?.file(key);
     let request = FileRequest {
         node,
@@ -162,11 +162,11 @@ impl FileRequest {
 
         let etag = version.etag();
         let size = version.size;
-        let mut response = match range::wanted(&self.headers, etag.as_bytes(), size) {
+        let mut response = match range::requested(&self.headers, etag.as_bytes(), size) {
             _ if self.client_is_current(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
-            Wanted::Unsatisfiable => range::unsatisfiable(size),
-            Wanted::Whole => self.content_response(version, 0..size).await?,
-            Wanted::Part(bytes) => {
+            RequestedRange::Unsatisfiable => range::unsatisfiable(size),
+            RequestedRange::Whole => self.content_response(version, 0..size).await?,
+            RequestedRange::Part(bytes) => {
                 let mut response = self.content_response(version, bytes.clone()).await?;
                 range::mark_partial(&mut response, &bytes, size);
                 response

@@ -15,7 +15,7 @@ use crate::{Backups, refusal_error};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::answer;

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{TaskStats, snapshot, once};
+use super::{TaskStats, once, snapshot};
 use crate::time;
 
 fn stats_of(name: &str) -> TaskStats {

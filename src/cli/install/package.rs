@@ -42,7 +42,7 @@ pub(super) fn announce() {
 /// Returns the files to write. The package includes a configuration file, so the options are edited
 /// into that file.
 pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
-    let active_file = config::file_beside(Path::new(config::INSTALLED_DATA));
+    let active_file = config::default_file_for(Path::new(config::INSTALLED_DATA));
     let listen = Some(options.listen.join(",")).filter(|listen| !listen.is_empty());
     let given = [
         ("listen", listen.as_ref()),

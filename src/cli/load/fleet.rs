@@ -43,7 +43,7 @@ impl Fleet {
         };
 
         client
-            .tell(Method::PUT, &format!("/v1/fleets/{name}"), &definition)
+            .request_with_body(Method::PUT, &format!("/v1/fleets/{name}"), &definition)
             .await?;
         Ok(Self { name, factory })
     }
@@ -61,7 +61,7 @@ impl Fleet {
 
     pub async fn remove(&self, client: &Client) {
         if client
-            .ask(Method::DELETE, &format!("/v1/fleets/{}", self.name))
+            .request(Method::DELETE, &format!("/v1/fleets/{}", self.name))
             .await
             .is_err()
         {

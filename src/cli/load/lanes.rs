@@ -11,7 +11,7 @@ use futures_util::future::{join_all, try_join_all};
 use hyper::Method;
 use hyper::body::Bytes;
 
-use crate::client::{Answer, Client, Connection, Target};
+use crate::client::{Client, Connection, NodeResponse, Target};
 use crate::load::plan::{Arrival, Operation, Plan};
 use crate::load::tally::{RequestError, Tally};
 use crate::load::timer::Timer;
@@ -49,7 +49,7 @@ impl Workload {
         (device, query): (u64, &str),
         headers: &[(&str, &str)],
         body: Bytes,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let bearer = self
             .fleet
             .as_ref()
@@ -322,7 +322,7 @@ impl<'a> LoadRun<'a> {
         };
 
         let mut read = 0;
-        while let Some(piece) = response.piece().await? {
+        while let Some(piece) = response.read_chunk().await? {
             read += piece.len();
         }
 
@@ -337,7 +337,7 @@ impl<'a> LoadRun<'a> {
 
     /// Follows the `ringfort-nodes` header as a device would. The lane moves to the first listed
     /// node with the same kind of transport, so that it never goes from HTTPS to plain HTTP.
-    fn next_connection(&self, response: &Answer) -> NextConnection {
+    fn next_connection(&self, response: &NodeResponse) -> NextConnection {
         let suggested_urls = response
             .header("ringfort-nodes")
             .unwrap_or_default()

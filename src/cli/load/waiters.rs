@@ -97,7 +97,7 @@ impl<'a> Waiters<'a> {
                     Bytes::new(),
                 )
                 .await?;
-            while response.piece().await?.is_some() {}
+            while response.read_chunk().await?.is_some() {}
 
             if ![200, 304, 404].contains(&response.head.status.as_u16())
                 || response.header("retry-after").is_some()

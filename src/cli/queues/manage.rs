@@ -49,7 +49,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
     match command {
         ManageCommand::Show { queue } => output::answer(
             &client
-                .ask(Method::GET, &queue_api_path(queue, "", &[]))
+                .request(Method::GET, &queue_api_path(queue, "", &[]))
                 .await?,
             as_json,
             print_queue,
@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
                 queue,
             )?;
 
-            client.ask(Method::DELETE, &bucket::path(queue)).await?;
+            client.request(Method::DELETE, &bucket::path(queue)).await?;
             output::note(format_args!("queue {queue} and all its jobs are removed"));
             Ok(())
         }
@@ -113,7 +113,7 @@ async fn kind_of(client: &Client, name: &str) -> Result<Option<String>, Failure>
 
 async fn define(client: &Client, name: &str, n: Option<u8>, as_json: bool) -> Done {
     let response = client
-        .tell(
+        .request_with_body(
             Method::PUT,
             &bucket::path(name),
             &json!({ "kind": Kind::Queue, "n": n }),

@@ -62,7 +62,7 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         .filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
 
     let response = client
-        .ask(
+        .request(
             Method::GET,
             &sink.path(&format!(
                 "/balance?{}",

@@ -215,7 +215,7 @@ impl Consumer<'_> {
                 }
 
                 let mut bytes = Vec::new();
-                while let Some(piece) = timeout(RESPONSE_TIMEOUT, response.piece())
+                while let Some(piece) = timeout(RESPONSE_TIMEOUT, response.read_chunk())
                     .await
                     .map_err(timeout_failure)??
                 {

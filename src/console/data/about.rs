@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use axum::http::request::Parts;
 use ringfort_base::units;
-use ringfort_diagnostics::skew::Largest;
+use ringfort_diagnostics::skew::LargestPartition;
 use ringfort_http::query;
 use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_runtime::control::buckets::BucketOptions;
@@ -44,7 +44,7 @@ struct AboutPage {
     partition_by: PartitionBy,
     done: &'static str,
     /// The largest partition, only for a bucket that is partitioned by prefix.
-    largest: Option<Largest>,
+    largest: Option<LargestPartition>,
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,

@@ -5,7 +5,7 @@ use crate::advice;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use ringfort_features::indexes::{Defined, IndexView};
+use ringfort_features::indexes::{DefinedIndex, IndexView};
 use ringfort_node::Node;
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
@@ -83,7 +83,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .given("name")
         .map_or_else(|| schemas::name_for(&field), str::to_owned);
 
-    let Defined { warnings, .. } = node
+    let DefinedIndex { warnings, .. } = node
         .indexes
         .put(&visit.caller, &bucket, &name, Definition { field, of_type })
         .await?;

@@ -141,11 +141,11 @@ pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
         Page::live(node, visit, Section::App, &bucket)
     };
     if listing == Listing::Group && query.text("find")?.is_some() {
-        page.here = format!("{url}?group={}", show::escaped(group));
+        page.current_url = format!("{url}?group={}", show::escaped(group));
     }
     // The next update must not switch to the other list, and put another button under the pointer.
     if listing != Listing::Group && query.text("show")?.is_none() {
-        page.here = format!("{list_url}&{}", uri.query().unwrap_or_default())
+        page.current_url = format!("{list_url}&{}", uri.query().unwrap_or_default())
             .trim_end_matches('&')
             .to_owned();
     }

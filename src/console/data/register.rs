@@ -15,7 +15,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::PAGE_ROWS_MAX;
-use ringfort_features::register::{Filter, IdView, RefusedView, Stored};
+use ringfort_features::register::{IdFilter, IdView, RefusedView, Stored};
 use ringfort_http::path::Param;
 use ringfort_http::query::Query;
 use ringfort_kv::list::Listed;
@@ -122,7 +122,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let typed = String::from_utf8(prefix.clone()).unwrap_or_default();
     let first = (!after.is_empty()).then(|| list_url.clone());
 
-    let filter = Filter {
+    let filter = IdFilter {
         prefix,
         after,
         by: Some(by.clone()).filter(|by| !by.is_empty()),
@@ -182,7 +182,7 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
         Some(_) => {}
     }
 
-    match async { node.registers.look_up(bucket, &Key::new(key)?).await }.await {
+    match async { node.registers.lookup(bucket, &Key::new(key)?).await }.await {
         Ok((_, Some(state))) => Entry::of_body(listed, &state.content_type, &state.body.0),
         Ok((_, None)) => Entry::of(listed, None),
         Err(_) => Entry::unread(listed, "cannot be read now"),
@@ -195,7 +195,7 @@ pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> A
     let id = data::key_of(&query)?;
     let after = query.text("after")?.unwrap_or_default();
     let registers = &node.registers;
-    let (view, present) = registers.look_up(&bucket, &id).await?;
+    let (view, present) = registers.lookup(&bucket, &id).await?;
     let (listed, next) = registers
         .refused(&bucket, Some(&id), after, REFUSED_COMPARED)
         .await?;

@@ -15,7 +15,7 @@ use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::units;
-use ringfort_diagnostics::blackbox::last_minutes::Around;
+use ringfort_diagnostics::blackbox::last_minutes::PeerRecords;
 use ringfort_diagnostics::inside::{Inside, TaskView};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -37,7 +37,7 @@ pub struct RuntimeView {
     name: String,
     inside: Option<Arc<Inside>>,
     why: Option<&'static str>,
-    around: Arc<Around>,
+    around: Arc<PeerRecords>,
 }
 
 #[derive(Template)]
@@ -129,7 +129,7 @@ impl RuntimeView {
 }
 
 fn view(node: &Node, id: NodeId) -> RuntimeView {
-    let (inside, why) = node.introspection.inside_lately(id);
+    let (inside, why) = node.introspection.cached_report(id);
     RuntimeView {
         id: id.0,
         name: name_of(node, id),
@@ -157,8 +157,8 @@ async fn fetch_view(node: &Node, id: NodeId) -> Result<RuntimeView, Refused> {
         .into());
     }
 
-    let response = node.introspection.inside_of(id).await;
-    node.introspection.note_inside(id, &response);
+    let response = node.introspection.report_of(id).await;
+    node.introspection.cache_report(id, &response);
     Ok(view(node, id))
 }
 
@@ -198,8 +198,8 @@ pub async fn show_details(State(node): State<Node>, visit: Visit, uri: Uri) -> A
         .map_err(|_no_number| not_found())?;
 
     let mut view = fetch_view(&node, id).await?;
-    node.last_minutes.look_around(id, view.why).await;
-    view.around = node.last_minutes.around_lately(id);
+    node.last_minutes.refresh_records(id, view.why).await;
+    view.around = node.last_minutes.recent_records(id);
 
     let title = format!("Details of {}", view.name);
     let page = Page::live(&node, &visit, Section::Machines, &title);

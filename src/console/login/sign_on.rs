@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderValue, Uri, header};
 use super::{ForwardPage, render_sign_on_failure};
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::under_path;
-use ringfort_admin::access::session::sign_on::{Flow, Returned};
+use ringfort_admin::access::session::sign_on::{CallbackParams, Flow};
 use ringfort_http::cookie;
 use ringfort_http::query::{self, Query};
 use ringfort_node::Node;
@@ -76,7 +76,7 @@ pub async fn finish(
         query::bytes_of(&uri, name)
             .map(|value| value.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     };
-    let returned = Returned {
+    let returned = CallbackParams {
         state: text("state")?,
         code: text("code")?,
         issuer: text("iss")?,

@@ -1,7 +1,7 @@
 //! The overview's figures on requests, the app and the backlog. All come from the outcomes.
 
 use crate::chart::Unit;
-use crate::curves::{Charts, Curves, NONE, Row, Select, Spark, TrafficTable};
+use crate::curves::{Charts, Curves, NONE, Select, Spark, TrafficRow, TrafficTable};
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
     APP_CALLS, DELETES, EXPORT, HANDLER, METHOD_CALLS, OBJECT_CALLS, READS, SERVER, Series,
@@ -15,7 +15,7 @@ pub struct Workload {
     /// The machines whose counts are missing.
     pub uncounted: String,
     /// The app's requests and background runs in the last minute, under its name and version.
-    pub app: Option<Row>,
+    pub app: Option<TrafficRow>,
     pub waiting_jobs: String,
     pub delayed_jobs: String,
     pub waiting_changes: String,
@@ -77,14 +77,20 @@ impl Workload {
         // exported function.
         let is_of_app =
             |series: &Series| kind_of_request(series) == Some("App") || is_background_run(series);
-        let app = node.control.state().sections.app.current().map(|app| Row {
-            total: curves.total(&is_of_app, MINUTE_S),
-            ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
-        });
+        let app = node
+            .control
+            .state()
+            .sections
+            .app
+            .current()
+            .map(|app| TrafficRow {
+                total: curves.total(&is_of_app, MINUTE_S),
+                ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
+            });
 
         let level = |kind: &str, result: &str| {
             let count = curves.level(&|series| series.kind == kind && series.result == result);
-            count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.words(count))
+            count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
         };
         Self {
             charts: curves.charts_with_failures(

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::{Uri, header};
 use axum::response::IntoResponse;
 
-use crate::crashes::View;
+use crate::crashes::CrashListView;
 use crate::logs::{FilterForm, LOGS, LogRow};
 use crate::page::{Answer, Visit};
 use crate::rescue::{DISK, OVERVIEW, RescueFrame};
@@ -81,12 +81,12 @@ pub async fn support(State(rescue): State<Rescue>) -> Answer {
 #[template(path = "rescue/crashes.html")]
 struct CrashesPage {
     page: RescueFrame,
-    view: View,
+    view: CrashListView,
 }
 
 pub async fn crashes(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &ringfort_http::crashes::PARAMETERS)?;
-    let view = View::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
+    let view = CrashListView::of(&query, async |filter| Ok(rescue.crashes(filter).await?)).await?;
     let page = RescueFrame::new(&rescue, &visit, crashes::LIST, "Crashes");
     page::render(&CrashesPage { page, view })
 }
@@ -190,7 +190,7 @@ struct DiskPage {
 
 pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
     let status = rescue.overview().await?;
-    let examined = rescue.examined();
+    let examined = rescue.examination();
     let is_running = examined.as_ref().is_some_and(|view| view.running);
     let page = RescueFrame::new(&rescue, &visit, DISK, "Disk");
     page::render(&DiskPage {
@@ -203,6 +203,6 @@ pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 }
 
 pub async fn examine(State(rescue): State<Rescue>) -> Answer {
-    rescue.begin_examining();
+    rescue.start_examination();
     std::future::ready(Ok(page::see_other(DISK))).await
 }

@@ -23,7 +23,7 @@ pub(super) fn routes() -> Vec<Route> {
             data::NEW_BUCKET,
             Need::Data,
             "Create a bucket",
-            data::wizard::make,
+            data::wizard::create,
         ),
         Route::get(
             data::BUCKET,
@@ -59,7 +59,7 @@ pub(super) fn routes() -> Vec<Route> {
             data::IMPORT_NEW,
             Need::Data,
             "Import form",
-            data::upload::ask,
+            data::upload::show_form,
         ),
         Route::post(
             data::IMPORT,
@@ -95,13 +95,13 @@ pub(super) fn routes() -> Vec<Route> {
             data::NEW_KEY,
             Need::Data,
             "Form for a new key",
-            data::edit::blank,
+            data::edit::show_new_key,
         ),
         Route::post(
             data::NEW_KEY,
             Need::Data,
             "Write a new key",
-            data::edit::make,
+            data::edit::create,
         ),
         Route::get(
             data::KEY,
@@ -188,19 +188,19 @@ pub(super) fn routes() -> Vec<Route> {
             data::register::RESTORE,
             Need::Operate,
             "Restore a refused state",
-            data::register::act,
+            data::register::submit_action,
         ),
         Route::post(
             data::register::FREE,
             Need::Operate,
             "Free an id of a register",
-            data::register::act,
+            data::register::submit_action,
         ),
         Route::post(
             data::register::DISCARD,
             Need::Data,
             "Discard a refused state",
-            data::register::act,
+            data::register::submit_action,
         ),
         Route::get(
             presence::PATH,
@@ -218,7 +218,7 @@ pub(super) fn routes() -> Vec<Route> {
             documents::LIST,
             Need::Data,
             "Create a document",
-            documents::make,
+            documents::create,
         ),
         Route::get(
             documents::ONE,

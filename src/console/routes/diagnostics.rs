@@ -118,7 +118,7 @@ pub(super) fn routes() -> Vec<Route> {
             crashes::list,
         ),
         Route::get(
-            crashes::ONE,
+            crashes::REPORT,
             Need::Observe,
             "One crash report",
             crashes::show,
@@ -133,7 +133,7 @@ pub(super) fn routes() -> Vec<Route> {
             runtime::INSIDE,
             Need::Observe,
             "A machine's resource usage and configuration",
-            runtime::within,
+            runtime::show_details,
         ),
         Route::get(
             logs::LOGS,

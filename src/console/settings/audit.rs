@@ -81,7 +81,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .map(|oldest| oldest.seq)
         .filter(|oldest| *oldest > kept_from);
 
-    let is_intact = node.access.audit_holds(chain);
+    let is_intact = node.access.is_audit_intact(chain);
     let page = Page::new(&node, &visit, Section::Settings, "Audit");
     let is_first_page = before.is_none();
     let head_hash = found.head.hash;

@@ -157,7 +157,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         return Ok(page::see_other(&format!("{}?done=saved", group.path)));
     }
 
-    let trials = Box::pin(node.trials.on_all(&visit.caller, group.name)).await?;
+    let trials = Box::pin(node.trials.test_on_all_machines(&visit.caller, group.name)).await?;
     render_page(
         &node,
         &visit,

@@ -192,7 +192,9 @@ impl Cluster {
     /// One node alone, with its first command.
     async fn of_one() -> Self {
         let mut cluster = Self::default();
-        let group = cluster.start(1, StartMode::Found(cluster_identity(1))).await;
+        let group = cluster
+            .start(1, StartMode::Found(cluster_identity(1)))
+            .await;
         group.propose(begin()).await.unwrap();
         cluster
     }
@@ -201,7 +203,9 @@ impl Cluster {
     async fn of(nodes: u64) -> Self {
         let mut cluster = Self::of_one().await;
         for node in 2..=nodes {
-            cluster.start(node, StartMode::Join(cluster_identity(node))).await;
+            cluster
+                .start(node, StartMode::Join(cluster_identity(node)))
+                .await;
         }
         cluster.set_members(&(1..=nodes).collect::<Vec<_>>()).await;
         cluster
@@ -212,10 +216,16 @@ impl Cluster {
     }
 
     async fn start(&mut self, node: u64, cluster_identity: StartMode) -> Group {
-        self.start_with(node, cluster_identity, VoteGuard::Kept).await
+        self.start_with(node, cluster_identity, VoteGuard::Kept)
+            .await
     }
 
-    async fn start_with(&mut self, node: u64, cluster_identity: StartMode, vote_guard: VoteGuard) -> Group {
+    async fn start_with(
+        &mut self,
+        node: u64,
+        cluster_identity: StartMode,
+        vote_guard: VoteGuard,
+    ) -> Group {
         if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
@@ -225,9 +235,15 @@ impl Cluster {
             net: Arc::clone(&self.net),
         });
         let on_poison = Box::new(move |error: &_| panic!("node {node}: {error}"));
-        let (group, _) = Group::open(&self.dir(node), NodeId(node), cluster_identity, lane, on_poison)
-            .await
-            .unwrap();
+        let (group, _) = Group::open(
+            &self.dir(node),
+            NodeId(node),
+            cluster_identity,
+            lane,
+            on_poison,
+        )
+        .await
+        .unwrap();
         group.set_vote_guard(vote_guard);
         self.net.nodes.lock().insert(node, group.clone());
         group

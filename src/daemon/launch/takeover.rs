@@ -78,7 +78,7 @@ pub fn delegate(arguments: &[OsString]) {
         config: option_value(arguments, "--config"),
         ..RunArguments::default()
     };
-    let data = run_args.data_despite();
+    let data = run_args.lenient_data_dir();
     let is_own = data
         .join("slots")
         .metadata()

@@ -19,7 +19,10 @@ impl Alarms {
     /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one
     /// request to each reporting node.
     pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
-        let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.gossiped_by).collect();
+        let reporters: BTreeSet<NodeId> = alarms
+            .iter()
+            .filter_map(|alarm| alarm.gossiped_by)
+            .collect();
         let requests = reporters.into_iter().map(|node| async move {
             (
                 node,

@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_full_group_is_blamed_on_its_worker_and_not_on_the_devices_that_put() {
-        let text = advice("group_full", Fault::Theirs);
+        let text = advice("group_full", Fault::Client);
         assert!(text.contains("worker"), "{text}");
     }
 }

@@ -12,7 +12,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_COPIES;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
-use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, DiagnosisQuery};
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::search::CrashSearch;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::error::NodeError;
@@ -95,7 +95,11 @@ impl CrashReports {
         // In a small cluster each machine has a copy of every report.
         let reports = if self.control.node_names().len() > CRASH_COPIES + 1 {
             self.cluster
-                .ask_all(DiagnosisQuery::CrashesSince(since_ms), DIAGNOSIS_TIMEOUT, local)
+                .ask_all(
+                    DiagnosisQuery::CrashesSince(since_ms),
+                    DIAGNOSIS_TIMEOUT,
+                    local,
+                )
                 .await
                 .0
                 .concat()

@@ -75,7 +75,9 @@ impl Trends {
     pub async fn load(&self, reader: &Caller) -> LoadView {
         let (machines, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async { self.own_load() })
+            .ask_all(DiagnosisQuery::Load, DIAGNOSIS_TIMEOUT, async {
+                self.own_load()
+            })
             .await;
 
         let mut view = LoadView {

@@ -311,9 +311,9 @@ impl QueryRun<'_> {
                     Err(Some(control_index)) => {
                         let deadline = SteadyTime::now() + Duration::from_millis(self.left_ms());
                         self.indexes
-                                .control
-                                .wait_for_index(control_index, deadline)
-                                .await;
+                            .control
+                            .wait_for_index(control_index, deadline)
+                            .await;
                     }
                     Ok(_) | Err(None) => {
                         self.unserved.insert(*node, Partitions::ALL);

@@ -160,7 +160,9 @@ impl SiteService {
                     None => contact.last_ok_at = now,
                 }
             }
-            News::CompareRequested(request_id) => contact.comparisons.entry(request_id).or_default().at = now,
+            News::CompareRequested(request_id) => {
+                contact.comparisons.entry(request_id).or_default().at = now
+            }
             News::Granted((request_id, result)) => {
                 if let Some(request) = contact.comparisons.get_mut(&request_id) {
                     request.result = Some(result);

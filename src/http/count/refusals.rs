@@ -12,7 +12,7 @@ use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
 use ringfort_observe::alarm::detect::TokenRefusal;
 use ringfort_observe::alarm::rejections::{Fault, Rejection};
-use ringfort_observe::refusals::Last;
+use ringfort_observe::refusals::LastRefusal;
 use ringfort_runtime::caller::Caller;
 
 /// Counts `response` if it is an authentication or permission failure, or an unusual error on a
@@ -66,7 +66,7 @@ pub(super) fn count(
         });
     }
 
-    let last = Last {
+    let last = LastRefusal {
         from: *from,
         route: Some((route.method, route.path)),
         reason: reason.clone(),
@@ -83,7 +83,7 @@ pub(super) fn count_refused_operation(
     problem: &Problem,
 ) {
     if !is_ordinary(problem.status, problem.code) {
-        let last = Last {
+        let last = LastRefusal {
             from: caller.from,
             route: Some(("POST", "/v1/batch")),
             reason: problem.reason.clone(),
@@ -103,7 +103,7 @@ fn token_refusal(code: &str, credential: &PresentedCredential) -> Option<TokenRe
     match (code, credential) {
         ("unauthorized", PresentedCredential::Nothing { .. }) => Some(TokenRefusal::Missing),
         ("unauthorized", PresentedCredential::Invalid(..)) => Some(TokenRefusal::Unknown),
-        ("forbidden", PresentedCredential::Token(_)) => Some(TokenRefusal::NotEnough),
+        ("forbidden", PresentedCredential::Token(_)) => Some(TokenRefusal::Forbidden),
         _ => None,
     }
 }
@@ -115,9 +115,9 @@ fn is_auth_failure(status: StatusCode) -> bool {
 /// Returns whose fault a refusal is, or `None` if it is ordinary or has its own alarm.
 fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
     let fault = if status.is_server_error() {
-        Fault::Ours
+        Fault::Cluster
     } else {
-        Fault::Theirs
+        Fault::Client
     };
     (!is_auth_failure(status) && !is_ordinary(status, code)).then_some(fault)
 }
@@ -154,11 +154,11 @@ mod tests {
         assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
         assert_eq!(
             fault_of(StatusCode::NOT_FOUND, "no_such_bucket"),
-            Some(Fault::Theirs)
+            Some(Fault::Client)
         );
         assert_eq!(
             fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"),
-            Some(Fault::Ours)
+            Some(Fault::Cluster)
         );
         assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
     }

@@ -19,7 +19,7 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
-use ringfort_proto::kv::strong::wire::{Answer, StrongRequest, Step};
+use ringfort_proto::kv::strong::wire::{Answer, Step, StrongRequest};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;

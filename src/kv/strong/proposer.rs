@@ -27,7 +27,7 @@ use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{OpRetention, ProposalContext, Request};
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::kv::strong::wire::{Decided, StrongRequest, Step};
+use ringfort_proto::kv::strong::wire::{Decided, Step, StrongRequest};
 use ringfort_proto::message::WireKey;
 use ringfort_proto::queue;
 use ringfort_runtime::worker;

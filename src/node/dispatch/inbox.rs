@@ -111,7 +111,11 @@ impl Inbox for NodeInbox {
     fn crash_sender(&self, from: NodeId, body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
             match self.node.get() {
-                Some(node) => node.crash_reports.answer_crash_sender(from, &body).await,
+                Some(node) => {
+                    node.crash_reports
+                        .handle_crash_sender_request(from, &body)
+                        .await
+                }
                 None => Vec::new(),
             }
         })

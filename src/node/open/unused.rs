@@ -139,7 +139,9 @@ fn reason_to_stay(dir: &DataDir, current: &Identity) -> Option<&'static str> {
 
     let control = dir.sub("control");
     match recover::examine(&control) {
-        Ok((state, _)) if !current.born || state.cluster_identity.is_some() => evidence_of_use(&state),
+        Ok((state, _)) if !current.born || state.cluster_identity.is_some() => {
+            evidence_of_use(&state)
+        }
         // The node's first start ended before it created a journal.
         Err(_missing) if !current.born && !control.join(superblock::NAME).exists() => None,
         Ok(_) | Err(_) => Some("what it holds cannot be read"),

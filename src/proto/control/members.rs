@@ -268,7 +268,9 @@ impl State {
 
     /// Adds the first node, which owns everything.
     pub(super) fn add_first_member(&mut self) {
-        let Some(identity) = &self.cluster_identity else { return };
+        let Some(identity) = &self.cluster_identity else {
+            return;
+        };
 
         let member = Member::first(identity);
         let mut layout = Layout::first(identity.node, member.candidate());

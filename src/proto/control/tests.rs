@@ -20,7 +20,10 @@ fn begun() -> State {
         state.apply(Command::Begin(cluster_identity.clone())),
         Ok(Applied::Made)
     );
-    assert_eq!(state.apply(Command::Begin(cluster_identity)), Err(Refused::Begun));
+    assert_eq!(
+        state.apply(Command::Begin(cluster_identity)),
+        Err(Refused::Begun)
+    );
     state
 }
 

@@ -352,7 +352,11 @@ fn the_guard_objects_by_the_share_of_vanished_rows() {
         [None; 5]
     );
     assert_eq!(
-        [verdict_of(100, 11, 10), verdict_of(100, 50, 10), verdict_of(100, 2, 0)],
+        [
+            verdict_of(100, 11, 10),
+            verdict_of(100, 50, 10),
+            verdict_of(100, 2, 0)
+        ],
         [Some(ImportFailure::TooManyGone); 3]
     );
     assert_eq!(

@@ -428,7 +428,8 @@ fn fences_rise_over_a_removal_and_a_recovery() {
     assert_eq!(site.take("b").unwrap().fence, FENCE_JUMP + 3);
     let mut lost = State::default();
     lost.skip_lost_ids(0);
-    lost.apply(Command::Begin(grown().cluster_identity.unwrap())).unwrap();
+    lost.apply(Command::Begin(grown().cluster_identity.unwrap()))
+        .unwrap();
     lost.apply(Command::Task(put("t", json!({ "always": true }))))
         .unwrap();
     assert_eq!(lost.tasks.all["t"].fence, FENCE_JUMP);

@@ -21,7 +21,7 @@ use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::{
-    DevicesRequest, DiagnosisRequest, DiagnosisResponse, DiagnosisQuery,
+    DevicesRequest, DiagnosisQuery, DiagnosisRequest, DiagnosisResponse,
 };
 
 /// The timeout for a response from memory. It is short, because a console page waits for it.

@@ -92,7 +92,9 @@ impl Configuration {
     pub async fn view(&self) -> SettingsView {
         let (responses, unanswered) = self
             .cluster
-            .ask_all(DiagnosisQuery::Locks, DIAGNOSIS_TIMEOUT, async { self.locks() })
+            .ask_all(DiagnosisQuery::Locks, DIAGNOSIS_TIMEOUT, async {
+                self.locks()
+            })
             .await;
         let state = self.control.state();
         let view = |(key, group): (&'static str, shared::Group)| {

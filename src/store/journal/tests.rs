@@ -51,7 +51,12 @@ fn open(disk: &MemoryDisk, sizes: Sizes) -> Result<Opened, JournalError> {
         groups.push(records.iter().map(|record| record.to_vec()).collect());
         Ok(())
     };
-    let (log, report) = recovery::open(Arc::new(disk.clone()), sizes, Some(journal_identity(TAG)), replay)?;
+    let (log, report) = recovery::open(
+        Arc::new(disk.clone()),
+        sizes,
+        Some(journal_identity(TAG)),
+        replay,
+    )?;
     Ok(Opened {
         log,
         report,

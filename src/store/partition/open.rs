@@ -217,10 +217,12 @@ fn open_with<D: Disk, I: Index>(
         tag,
     };
     let journal_identity = owner.is_first_start.then_some(journal_identity);
-    let (mut log, mut report) =
-        recovery::open(Arc::clone(&disk), sizes, journal_identity, &mut |records, behind| {
-            replay.group(records, behind.group - 1)
-        })?;
+    let (mut log, mut report) = recovery::open(
+        Arc::clone(&disk),
+        sizes,
+        journal_identity,
+        &mut |records, behind| replay.group(records, behind.group - 1),
+    )?;
     report.repairs.extend(replay.finish(log.position().group)?);
     let proven = log.superblock().proven;
 

@@ -122,7 +122,11 @@ impl Site {
     }
 
     pub fn cluster(&self) -> ClusterId {
-        self.state.cluster_identity.as_ref().expect("a site has begun").cluster
+        self.state
+            .cluster_identity
+            .as_ref()
+            .expect("a site has begun")
+            .cluster
     }
 
     fn index_key(&self, (bucket, key): Name) -> IndexKey {

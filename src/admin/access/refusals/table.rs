@@ -18,7 +18,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, message, schema, sort};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
-use ringfort_observe::refusals::{GROUPS_MAX, Group, LastRefusal, GroupStats, TokenState};
+use ringfort_observe::refusals::{GROUPS_MAX, Group, GroupStats, LastRefusal, TokenState};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::key;

@@ -294,8 +294,14 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     let group = open(&dir).await;
     let state = group.state();
     assert_eq!(
-        state.cluster_identity.as_ref().map(|cluster_identity| cluster_identity.cluster),
-        before.cluster_identity.as_ref().map(|cluster_identity| cluster_identity.cluster)
+        state
+            .cluster_identity
+            .as_ref()
+            .map(|cluster_identity| cluster_identity.cluster),
+        before
+            .cluster_identity
+            .as_ref()
+            .map(|cluster_identity| cluster_identity.cluster)
     );
     assert!(
         state.layout.version > before.layout.version,

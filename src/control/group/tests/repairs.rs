@@ -179,9 +179,13 @@ fn repair(cluster: &Cluster) -> (Vec<String>, State) {
         salvage::heal_member(&dir, cluster_identity(1)).is_err(),
         "a single node waits for an operator"
     );
-    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), cluster_identity(1), &|| {
-        Ok(Default::default())
-    })
+    let lost = recover::accept_loss(
+        &dir,
+        &aside(cluster),
+        NodeId(1),
+        cluster_identity(1),
+        &|| Ok(Default::default()),
+    )
     .unwrap();
     (lost, recover::examine(&dir).unwrap().0)
 }
@@ -306,9 +310,13 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
             fs::rename(aside(&cluster), &dir)
         }
         .unwrap();
-        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), cluster_identity(1), &|| {
-            Ok(Default::default())
-        })
+        let again = recover::accept_loss(
+            &dir,
+            &aside(&cluster),
+            NodeId(1),
+            cluster_identity(1),
+            &|| Ok(Default::default()),
+        )
         .unwrap();
         assert!(again[0].contains(&lost[0]), "{again:?}");
         assert_eq!(recover::examine(&dir).unwrap().0.buckets, before.buckets);
@@ -328,7 +336,11 @@ async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others()
     fs::create_dir(&journal).unwrap();
     flip(&dir.join(SEGMENT), b"second");
 
-    assert!(salvage::heal_member(&dir, cluster_identity(1)).unwrap().is_some());
+    assert!(
+        salvage::heal_member(&dir, cluster_identity(1))
+            .unwrap()
+            .is_some()
+    );
     assert!(memory::read(&journal).unwrap().unwrap().pledge_broken);
     let group = cluster
         .start_with(1, StartMode::Known, VoteGuard::Broken)

@@ -254,7 +254,11 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
             frame(Kind::Request, b"ab"),
         ]
         .concat();
-        assert_eq!(send_raw(&one, Some(identity), &words).await, b"", "{number}");
+        assert_eq!(
+            send_raw(&one, Some(identity), &words).await,
+            b"",
+            "{number}"
+        );
         unharmed(&one, &two, Count::BadCertificate, number).await;
     }
     let words = [

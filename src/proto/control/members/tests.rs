@@ -19,7 +19,10 @@ pub(crate) fn begun() -> State {
         at_ms: 1,
         context_secret: [3; 32],
     };
-    assert_eq!(state.apply(Command::Begin(cluster_identity)), Ok(Applied::Made));
+    assert_eq!(
+        state.apply(Command::Begin(cluster_identity)),
+        Ok(Applied::Made)
+    );
     state
 }
 

@@ -38,7 +38,8 @@ struct Notes(Arc<Mutex<Notifications>>);
 impl Follower for Notes {
     fn committed(&mut self, records: Vec<RecordBytes>, last: Sequence, _: Position) {
         let mut notifications = self.0.lock();
-        notifications.committed
+        notifications
+            .committed
             .extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(
             notifications.committed.len() + notifications.refused.len(),
@@ -48,7 +49,8 @@ impl Follower for Notes {
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
         let mut notifications = self.0.lock();
-        notifications.refused
+        notifications
+            .refused
             .extend(records.iter().map(|record| record.to_vec()));
         assert_eq!(
             notifications.committed.len() + notifications.refused.len(),
@@ -76,7 +78,8 @@ impl Rig {
         let on_poison = Box::new(move |_: &_| {
             count.fetch_add(1, Ordering::SeqCst);
         });
-        let journal = Journal::spawn("test", log, Notes(Arc::clone(&notifications)), on_poison).unwrap();
+        let journal =
+            Journal::spawn("test", log, Notes(Arc::clone(&notifications)), on_poison).unwrap();
         Self {
             disk,
             journal,
@@ -252,7 +255,10 @@ fn a_full_disk_refuses_until_there_is_room_again() {
         assert_eq!(notifications.committed, acked);
         assert!(
             notifications.refused.len() >= refused
-                && notifications.refused.iter().all(|record| !acked.contains(record))
+                && notifications
+                    .refused
+                    .iter()
+                    .all(|record| !acked.contains(record))
         );
     }
     rig.journal.close();

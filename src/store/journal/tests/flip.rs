@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::disk::Disk;
 use crate::journal::tests::memory_disk::{MemoryDisk, Platter};
-use crate::journal::tests::{Records, XorShift, journal_identity, commit, open};
+use crate::journal::tests::{Records, XorShift, commit, journal_identity, open};
 use crate::journal::{JournalError, Sizes, format, log, recovery, salvage, superblock};
 use ringfort_test_deps::rounds;
 
@@ -230,7 +230,11 @@ fn a_segment_that_is_missing_or_short_is_refused() {
         let name = format::segment_name(number);
         let disk = built.disk();
         disk.remove(&name).unwrap();
-        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{name} removed");
+        assert_eq!(
+            built.check_recovery(&disk),
+            Verdict::Refused,
+            "{name} removed"
+        );
         let whole = built.disk().bytes(&name);
         for len in [0, 10, 64, 1000, whole.len() - 1] {
             let disk = built.disk();
@@ -252,7 +256,11 @@ fn a_short_spare_segment_is_made_again() {
         let disk = built.disk();
         let bytes = disk.bytes(&name)[..len].to_vec();
         disk.put(&name, bytes);
-        assert_eq!(built.check_recovery(&disk), Verdict::Reported, "{len} bytes");
+        assert_eq!(
+            built.check_recovery(&disk),
+            Verdict::Reported,
+            "{len} bytes"
+        );
     }
 }
 
@@ -281,7 +289,11 @@ fn exchanged_segments_are_refused() {
         let second = disk.bytes(&other);
         disk.put(&one, second);
         disk.put(&other, first);
-        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{one} and {other}");
+        assert_eq!(
+            built.check_recovery(&disk),
+            Verdict::Refused,
+            "{one} and {other}"
+        );
     }
 }
 
