@@ -306,14 +306,14 @@ mod tests {
     fn who_is_called_and_does_not_call_is_known_until_it_does() {
         let reach = Reach::default();
         let up = LaneState::Up;
-        let unheard = |state| {
+        let silent = |state| {
             let mut view = link([state; 4]);
             view.lanes.iter_mut().for_each(|lane| lane.inbound = false);
             view
         };
-        reach.note(&unheard(LaneState::Down));
+        reach.note(&silent(LaneState::Down));
         assert!(reach.one_way().is_empty(), "nobody hears it");
-        reach.note(&unheard(up));
+        reach.note(&silent(up));
         assert_eq!(reach.one_way(), [NodeId(2)].into());
         reach.note(&link([up; 4]));
         assert!(reach.one_way().is_empty());

@@ -167,6 +167,85 @@ fn every_file_says_what_it_owns_and_fits_a_sitting() {
     }
 }
 
+/// Figurative words for which the field has usual ones, such as request, send and timeout.
+const PRIVATE_WORDS: [&str; 19] = [
+    "birth",
+    "hear",
+    "heard",
+    "hears",
+    "judge",
+    "judged",
+    "look",
+    "looked",
+    "mend",
+    "patience",
+    "question",
+    "questions",
+    "said",
+    "say",
+    "says",
+    "tell",
+    "told",
+    "unheard",
+    "wish",
+];
+
+/// Names in the API, the command line or stored data, which cannot change.
+const PUBLISHED_NAMES: [&str; 7] = [
+    "LookView", "heard", "patience", "said_by", "said_s", "told_by", "unheard",
+];
+
+/// The name of the item, variable or public field that a line declares.
+fn declared_name(line: &str) -> Option<&str> {
+    const KEYWORDS: [&str; 14] = [
+        "async", "const", "crate", "enum", "fn", "let", "mod", "mut", "pub", "static", "struct",
+        "super", "trait", "type",
+    ];
+    let line = line.trim_start();
+    let mut tokens = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+    if !KEYWORDS.contains(&tokens.next()?) {
+        return None;
+    }
+    tokens.find(|token| !token.is_empty() && !KEYWORDS.contains(token))
+}
+
+/// The words of a name in any case, in lower case.
+fn words_of(name: &str) -> Vec<String> {
+    let mut snake_case = String::new();
+    for letter in name.chars() {
+        if letter.is_uppercase() && name.contains(char::is_lowercase) {
+            snake_case.push('_');
+        }
+        snake_case.push(letter.to_ascii_lowercase());
+    }
+    snake_case.split('_').map(str::to_owned).collect()
+}
+
+fn has_private_word(line: &str) -> bool {
+    declared_name(line).is_some_and(|name| {
+        let is_private = |word: &String| PRIVATE_WORDS.contains(&word.as_str());
+        !PUBLISHED_NAMES.contains(&name) && words_of(name).iter().any(is_private)
+    })
+}
+
+#[test]
+fn no_declared_name_has_a_private_word() {
+    for planted in [
+        "pub(crate) async fn tell_roots(",
+        "struct SettingWish {",
+        "const HEARD_MS: u64",
+    ] {
+        assert!(has_private_word(planted), "{planted}");
+    }
+
+    let mut found = Vec::new();
+    for (file, text) in sources() {
+        let lines = text.lines().filter(|line| has_private_word(line));
+        found.extend(lines.map(|line| format!("{file}: {line}")));
+    }
+    assert_eq!(found, [""; 0]);
+}
+
 #[test]
 fn node_only_holds_its_parts_and_dispatches_messages() {
     let files = sources()

@@ -177,10 +177,10 @@ fn copy_files(from: &Path, to: &Path) {
 }
 
 /// Waits for a value.
-async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+async fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {
     let deadline = time::mono() + TIMEOUT;
     loop {
-        if let Some(value) = look() {
+        if let Some(value) = probe() {
             return value;
         }
         assert!(time::mono() < deadline, "never: {what}");

@@ -181,7 +181,7 @@ fn bytes_in(dir: &Path) -> u64 {
 mod tests {
     use std::fs;
 
-    use super::kept_in;
+    use super::list_boxes;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BOX_BYTES_MAX;
     use ringfort_proto::diagnostics::stamp::Stamp;

@@ -205,7 +205,7 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_base::time::{self, WallTime};
     use ringfort_observe::crash::Kind;
-    use ringfort_observe::figures::Look;
+    use ringfort_observe::figures::FigureSample;
     use ringfort_runtime::procfs;
     use ringfort_store::crashes::Crashes;
     use ringfort_store::identity;
@@ -218,7 +218,7 @@ mod tests {
         };
         let mut writer =
             Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
-        let line = Look {
+        let line = FigureSample {
             stamp: Stamp::of_ms(at_ms),
             figures: BTreeMap::new(),
         }

@@ -85,16 +85,16 @@ fn a_finding_that_ends_within_its_delay_raises_no_alarm() {
 #[test]
 fn a_machine_that_was_never_seen_is_down_only_after_the_delay() {
     let mut board = Board::default();
-    let unheard = || {
+    let silent = || {
         vec![Finding {
             raise_delay_ms: 5_000,
             ..found(Code::MemberDown, NODE)
         }]
     };
-    board.update(unheard(), at(0));
-    board.update(unheard(), at(4_999));
+    board.update(silent(), at(0));
+    board.update(silent(), at(4_999));
     assert!(codes(&board).is_empty());
-    board.update(unheard(), at(5_000));
+    board.update(silent(), at(5_000));
     assert_eq!(codes(&board), [Code::MemberDown]);
     let mut seen_before = Board::default();
     seen_before.update(vec![found(Code::MemberDown, NODE)], at(0));

@@ -111,16 +111,16 @@ fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
     let mut remote = Stamp::default();
     local = local.next(5000);
     // The other clock is a second behind, but its later stamps still sort after the local one.
-    remote = remote.hear(local, 4000).next(4000);
+    remote = remote.receive(local, 4000).next(4000);
     assert!(remote > local && remote.ms() == 5000);
     assert!(remote.next(4000) > remote);
     assert_eq!(remote.next(9000).ms(), 9000);
     assert_eq!(
-        remote.hear(Stamp::of_ms(64_001), 4000),
+        remote.receive(Stamp::of_ms(64_001), 4000),
         remote,
         "more than a minute ahead"
     );
-    assert_eq!(remote.hear(Stamp::of_ms(64_000), 4000).ms(), 64_000);
+    assert_eq!(remote.receive(Stamp::of_ms(64_000), 4000).ms(), 64_000);
     assert_eq!(Stamp(u64::MAX).next(5), Stamp(u64::MAX));
 }
 

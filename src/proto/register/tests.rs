@@ -276,7 +276,7 @@ fn a_session_ends_only_when_a_rival_asks_after_a_whole_timeout_under_one_leader(
     site.wait(2);
     assert_eq!(
         site.ask(challenge()),
-        TaskResponse::Heard { silent_ms: 2000 }
+        TaskResponse::Alive { silent_ms: 2000 }
     );
     site.wait(1);
     let Step::Propose { command: late, .. } =
@@ -297,7 +297,7 @@ fn a_session_ends_only_when_a_rival_asks_after_a_whole_timeout_under_one_leader(
     next.wait(2);
     assert_eq!(
         next.ask(challenge()),
-        TaskResponse::Heard { silent_ms: 2000 }
+        TaskResponse::Alive { silent_ms: 2000 }
     );
     assert_eq!(next.tasks.apply(late), Err(TaskError::Stale));
     next.wait(1);

@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use ringfort::cli::client::{Answer, Client};
+use ringfort::cli::client::{Client, NodeResponse};
 use serde_json::json;
 
 use crate::support::html_forms::Submission;
@@ -135,7 +135,7 @@ impl Browser {
         .await
     }
 
-    pub async fn stream(&self, path: &str) -> Answer {
+    pub async fn stream(&self, path: &str) -> NodeResponse {
         let headers = [("accept", "text/event-stream"), ("cookie", &self.cookie)];
         send(&self.client, Method::GET, path, &headers, "").await
     }
@@ -159,14 +159,14 @@ pub fn live(page: &str) -> String {
 }
 
 /// Reads a stream until some text came; the rest is kept for the next call.
-pub async fn until_it_says(stream: &mut Answer, text: &mut String, wanted: &str) {
+pub async fn until_it_says(stream: &mut NodeResponse, text: &mut String, wanted: &str) {
     let began = std::time::Instant::now();
     while !text.contains(wanted) {
         assert!(
             began.elapsed() < 3 * support::TIMEOUT,
             "timed out waiting for {wanted}: {text}"
         );
-        let piece = stream.piece().await.map_err(|f| f.message).unwrap();
+        let piece = stream.read_chunk().await.map_err(|f| f.message).unwrap();
         let piece = piece.unwrap_or_else(|| panic!("the stream ended before {wanted}: {text}"));
         // A piece may end within a letter.
         text.push_str(&String::from_utf8_lossy(&piece));

@@ -6,7 +6,7 @@ use futures_util::stream;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::Method;
 use hyper::body::{Bytes, Frame};
-use ringfort::cli::client::{Answer, Client};
+use ringfort::cli::client::{Client, NodeResponse};
 use ringfort_base::{checksum, codec, rng};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -74,9 +74,9 @@ pub async fn until_metric(client: &Client, name: &str, value: u64) {
 }
 
 /// The rest of a body; `None` if it breaks off.
-pub async fn rest_of(mut answer: Answer) -> Option<Vec<u8>> {
+pub async fn rest_of(mut answer: NodeResponse) -> Option<Vec<u8>> {
     let mut body = Vec::new();
-    while let Some(piece) = answer.piece().await.ok()? {
+    while let Some(piece) = answer.read_chunk().await.ok()? {
         body.extend_from_slice(&piece);
     }
     Some(body)

@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use ringfort::base::redact::Redacted;
-use ringfort::cli::client::{Answer, Client, Target};
+use ringfort::cli::client::{Client, NodeResponse, Target};
 use ringfort::cli::output::Failure;
 use ringfort::net::client::full_body;
 use serde_json::Value;
@@ -16,7 +16,7 @@ pub async fn send(
     path: &str,
     headers: &[(&str, &str)],
     body: impl Into<hyper::body::Bytes>,
-) -> Answer {
+) -> NodeResponse {
     client
         .send(method, path, headers, full_body(body))
         .await
@@ -56,10 +56,10 @@ impl std::fmt::Debug for Reply {
 }
 
 impl Reply {
-    pub async fn read(mut answer: Answer) -> Self {
+    pub async fn read(mut answer: NodeResponse) -> Self {
         let mut body = Vec::new();
         while let Some(piece) = answer
-            .piece()
+            .read_chunk()
             .await
             .map_err(|failure| failure.message)
             .unwrap()
@@ -159,7 +159,7 @@ impl Ask for Client {
     }
 }
 
-async fn checked(method: &Method, path: &str, answer: Answer) -> Result<Value, Failure> {
+async fn checked(method: &Method, path: &str, answer: NodeResponse) -> Result<Value, Failure> {
     let reply = Reply {
         status: answer.head.status.as_u16(),
         headers: answer.head.headers.clone(),

@@ -19,7 +19,7 @@ impl Inbox for RecordingInbox {
         }
     }
 
-    fn question(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
+    fn request(&self, _from: NodeId, _lane: Lane, _body: Vec<u8>) -> BoxFuture<'_, Vec<u8>> {
         async { Vec::new() }.boxed()
     }
 

@@ -144,7 +144,7 @@ fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_wait
         0,
     )
     .unwrap();
-    let (told, hear) = mpsc::sync_channel(1);
+    let (sender, receiver) = mpsc::sync_channel(1);
     let commands = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -152,16 +152,17 @@ fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_wait
             .unwrap();
         let group = runtime.block_on(open(&path));
         runtime.block_on(fill(&group));
-        told.send(()).unwrap();
+        sender.send(()).unwrap();
         let before = group.state();
         group.close();
-        told.send(()).unwrap();
+        sender.send(()).unwrap();
         before
     });
-    hear.recv_timeout(Duration::from_secs(60))
+    receiver
+        .recv_timeout(Duration::from_secs(60))
         .expect("a command waits for the snapshot of one before it");
     assert!(
-        hear.recv_timeout(Duration::from_millis(50)).is_err(),
+        receiver.recv_timeout(Duration::from_millis(50)).is_err(),
         "closed over a snapshot that was being written"
     );
     let written = fs::read(&slow).unwrap();

@@ -239,8 +239,8 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
 #[tokio::test]
 async fn a_group_that_ends_by_itself_ends_the_process() {
     let dir = tempfile::tempdir().unwrap();
-    let (told, hear) = tokio::sync::oneshot::channel();
-    let on_poison = Box::new(move |error: &JournalError| told.send(error.to_string()).unwrap());
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let on_poison = Box::new(move |error: &JournalError| sender.send(error.to_string()).unwrap());
     let opened = Group::open(
         dir.path(),
         NodeId(1),
@@ -251,7 +251,7 @@ async fn a_group_that_ends_by_itself_ends_the_process() {
     .await;
     let group = opened.unwrap().0;
     group.0.raft.shutdown().await.unwrap();
-    assert!(hear.await.unwrap().contains("the control group ended"));
+    assert!(receiver.await.unwrap().contains("the control group ended"));
     assert!(is_refusal(&group.propose(put("late")).await));
     group.close();
 }

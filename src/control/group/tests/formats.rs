@@ -233,10 +233,9 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
             .answer
     };
     let unable = |answer: &Response| matches!(answer, Response::Unable(_));
-    assert!(unable(&response_to(Vec::new()).await) && unable(&response_to(vec![7; 100]).await));
-    assert!(unable(
-        &response_to(vec![0; CONTROL_MESSAGE_BYTES_MAX + 1]).await
-    ));
+    for size in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
+        assert!(unable(&response_to(vec![7; size]).await), "{size}");
+    }
     let ask = async |ask: Request| response_to(RequestFrame { generation: 0, ask }.seal()).await;
     // Nobody stands or leads for node 1 but itself.
     let own = Ballot {

@@ -152,7 +152,7 @@ impl Device {
             .await
             .map_err(|_broke| "broken")?;
         let mut body = Vec::new();
-        while let Some(piece) = answer.piece().await.map_err(|_broke| "broken")? {
+        while let Some(piece) = answer.read_chunk().await.map_err(|_broke| "broken")? {
             body.extend_from_slice(&piece);
         }
         if answer.header("connection") != Some("close") {
