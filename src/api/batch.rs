@@ -677,7 +677,11 @@ mod tests {
         let assert_refused = |text: &str, status, code, detail: &str| {
             let (actual_status, actual_code, message) = refusal_of(text);
             assert!(
-                (actual_status, actual_code) == (status, code) && message.contains(detail),
+                (actual_status, actual_code) == (status, code),
+                "{actual_status} {actual_code} {message}"
+            );
+            assert!(
+                message.contains(detail),
                 "{actual_status} {actual_code} {message}"
             );
         };

@@ -67,7 +67,8 @@ mod tests {
                 let mut other = backoff;
                 let whole = other.wait(0);
     let jittered = backoff.wait(random);
-                assert!(jittered <= whole && jittered >= whole / 2);
+                assert!(jittered <= whole);
+                assert!(jittered >= whole / 2);
             }
         }
 }

@@ -243,14 +243,14 @@ mod tests {
             fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
             read(&file, 5, privacy).map_err(|error| error.to_string())
         };
-        assert!(with(0o644, Privacy::Public).is_ok() && with(0o646, Privacy::Public).is_err());
-        assert!(with(0o600, Privacy::Secret).is_ok() && with(0o640, Privacy::Secret).is_ok());
+        assert!(with(0o644, Privacy::Public).is_ok());
+        assert!(with(0o646, Privacy::Public).is_err());
+        assert!(with(0o600, Privacy::Secret).is_ok());
+        assert!(with(0o640, Privacy::Secret).is_ok());
         let readable = with(0o644, Privacy::Secret).unwrap_err();
-        assert!(
-            readable.contains("can be read")
-                && readable.contains("0644")
-                && readable.contains("chmod 600")
-        );
+        assert!(readable.contains("can be read"));
+        assert!(readable.contains("0644"));
+        assert!(readable.contains("chmod 600"));
         assert!(
             with(0o620, Privacy::Secret)
                 .unwrap_err()

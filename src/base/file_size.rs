@@ -68,10 +68,8 @@ mod tests {
             [None, None]
         );
         let message = super::forbids(Some(FILE_BYTES_NEEDED - 1)).unwrap();
-        assert!(
-            message.contains("nothing was changed") && message.contains("134217727 bytes"),
-            "{message}"
-        );
+        assert!(message.contains("nothing was changed"), "{message}");
+        assert!(message.contains("134217727 bytes"), "{message}");
     }
 
     #[test]

@@ -604,11 +604,8 @@ mod tests {
         }
         let log = deck.crash_context().log;
         assert_eq!(log.last().unwrap(), "line 019999 of many");
-        assert!(
-            log.len() > 5000 && log.iter().all(|line| line.len() == 19),
-            "{}",
-            log.len()
-        );
+        assert!(log.len() > 5000, "{}", log.len());
+        assert!(log.iter().all(|line| line.len() == 19), "{}", log.len());
     }
 
     #[test]

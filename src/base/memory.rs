@@ -144,8 +144,8 @@ mod tests {
 
     #[test]
     fn what_is_not_open_is_not_taken_over() {
-        assert!(
-            inherited(-1).is_none() && inherited(1).is_none() && inherited(1_000_000).is_none()
-        );
+        assert!(inherited(-1).is_none());
+        assert!(inherited(1).is_none());
+        assert!(inherited(1_000_000).is_none());
     }
 }

@@ -52,12 +52,10 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_their_numbers() {
-        assert!(
-            is_newer("0.10.0", "0.9.9")
-                && is_newer("1.0.0", "1.0.0-rc.1")
-                && is_newer("0.0.1", "")
-                && !is_newer("", "")
-        );
+        assert!(is_newer("0.10.0", "0.9.9"));
+        assert!(is_newer("1.0.0", "1.0.0-rc.1"));
+        assert!(is_newer("0.0.1", ""));
+        assert!(!is_newer("", ""));
         assert!(!is_newer("1.2.0", "1.2.0"));
     }
 }

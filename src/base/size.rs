@@ -48,6 +48,7 @@ mod tests {
         for text in ["none", "1536KiB", "64MiB", "2GiB"] {
             assert_eq!(describe_limit(parse_limit(text).unwrap()), text);
         }
-        assert!(parse_limit("64").is_err() && parse_limit("64MB").is_err());
+        assert!(parse_limit("64").is_err());
+        assert!(parse_limit("64MB").is_err());
     }
 }

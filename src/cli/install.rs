@@ -584,7 +584,8 @@ mod tests {
     #[test]
     fn only_a_low_port_needs_a_right() {
         let of = |url: &str| unit(&[url.to_owned()]);
-        assert!(!of("https://0.0.0.0:7480").contains("CAP_NET") && !unit(&[]).contains("CAP_NET"));
+        assert!(!of("https://0.0.0.0:7480").contains("CAP_NET"));
+        assert!(!unit(&[]).contains("CAP_NET"));
         assert!(of("https://0.0.0.0:443").contains("AmbientCapabilities=CAP_NET_BIND_SERVICE"));
         assert!(
             !of("https://0.0.0.0").contains("PrivateUsers"),

@@ -302,10 +302,8 @@ mod tests {
     fn only_the_machine_that_answers_is_shown_with_an_uptime() {
         let states = states("up");
         assert!(states[0].starts_with("up for "), "{states:?}");
-        assert!(
-            states[1].starts_with("up (noticed ") && states[1].ends_with(" ago)"),
-            "{states:?}"
-        );
+        assert!(states[1].starts_with("up (noticed "), "{states:?}");
+        assert!(states[1].ends_with(" ago)"), "{states:?}");
     }
 
     #[test]

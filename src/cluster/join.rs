@@ -556,9 +556,9 @@ mod tests {
             command, "ringfort run --join TOKEN",
             "several on one machine"
         );
+        assert!(devices.contains("cannot reach it"), "{devices}");
         assert!(
-            devices.contains("cannot reach it")
-                && devices.contains("--listen https://0.0.0.0:7480"),
+            devices.contains("--listen https://0.0.0.0:7480"),
             "{devices}"
         );
     }

@@ -270,10 +270,8 @@ mod tests {
             "it is reached by a part of them"
         );
         let why = reach.why(NodeId(2));
-        assert!(
-            why.contains("large packets") && why.contains("does not answer"),
-            "{why}"
-        );
+        assert!(why.contains("large packets"), "{why}");
+        assert!(why.contains("does not answer"), "{why}");
         assert_eq!(reach.note(&link([up; 4])), Link::Good);
         assert_eq!(reach.why(NodeId(2)), "");
     }

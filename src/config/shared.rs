@@ -385,7 +385,8 @@ mod tests {
     #[test]
     fn backups_go_to_the_default_directory_unless_a_setting_overrides_it() {
         let has_default = |text| Config::from_text(text).unwrap().has_default_backups();
-        assert!(has_default("") && has_default("backup_keep = 2"));
+        assert!(has_default(""));
+        assert!(has_default("backup_keep = 2"));
 
         let off = [
             "backup_dir = 'off'",
@@ -394,8 +395,9 @@ mod tests {
             "backup_s3_url = 'https://s3.example/b'",
         ];
         for text in off {
+            assert!(!has_default(text), "{text}");
             assert!(
-                !has_default(text) && Config::from_text(text).unwrap().backups().is_none(),
+                Config::from_text(text).unwrap().backups().is_none(),
                 "{text}"
             );
         }

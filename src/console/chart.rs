@@ -342,10 +342,8 @@ mod tests {
         let mut plot = plot(day);
         plot.span_ms = 1440 * 5000;
         let path = &draw(&plot).paths[0].path;
-        assert!(
-            path.matches(['M', 'L']).count() <= 180 && path.contains(" 0.0L"),
-            "{path}"
-        );
+        assert!(path.matches(['M', 'L']).count() <= 180, "{path}");
+        assert!(path.contains(" 0.0L"), "{path}");
         // Thirteen lines of it leave a page light.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
     }

@@ -306,9 +306,7 @@ mod tests {
             node: NodeId(3),
             reason: "there is no connection to it".to_owned(),
         }]);
-        assert!(
-            !html.contains("nothing has crashed") && html.contains("when it starts again"),
-            "{html}"
-        );
+        assert!(!html.contains("nothing has crashed"), "{html}");
+        assert!(html.contains("when it starts again"), "{html}");
     }
 }

@@ -268,7 +268,8 @@ mod tests {
             ("1 2+3", "%25", "", "")
         );
         assert_eq!(form.all("scope").collect::<Vec<_>>(), ["x", "y"]);
-        assert!(Form::parse("a=%f").is_err() && Form::parse("a=%ff").is_err());
+        assert!(Form::parse("a=%f").is_err());
+        assert!(Form::parse("a=%ff").is_err());
     }
 
     #[test]

@@ -231,16 +231,12 @@ mod tests {
             match_indexes.check_commit(id(index), Some(own), Some(ballot), Some(&three()))
         };
         let breach = check(5, 5, LEAD).unwrap_err();
-        assert!(
-            breach.contains("entry 5") && breach.contains("{1, 2, 3}"),
-            "{breach}"
-        );
+        assert!(breach.contains("entry 5"), "{breach}");
+        assert!(breach.contains("{1, 2, 3}"), "{breach}");
         match_indexes.record_response(LEAD, 4, Some(9), time::mono());
         match_indexes.record_response(LEAD, 2, Some(4), time::mono());
-        assert!(
-            check(5, 5, LEAD).is_err() && check(4, 5, LEAD).is_ok(),
-            "a learner does not count"
-        );
+        assert!(check(5, 5, LEAD).is_err(), "a learner does not count");
+        assert!(check(4, 5, LEAD).is_ok(), "a learner does not count");
         match_indexes.record_response(LEAD, 2, Some(5), time::mono());
         match_indexes.record_response(LEAD, 2, Some(3), time::mono());
         assert!(
@@ -266,7 +262,8 @@ mod tests {
             learners: [].into(),
         };
         let check = |index| match_indexes.check_commit(id(index), Some(9), Some(LEAD), Some(&both));
-        assert!(check(5).is_ok() && check(6).is_err());
+        assert!(check(5).is_ok());
+        assert!(check(6).is_err());
     }
 
     #[test]
@@ -306,10 +303,12 @@ mod tests {
         match_indexes.record_snapshot(Some(7));
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
         match_indexes.record_snapshot_incoming();
-        assert!(waits(7).await.is_ok() && waits(8).await.is_err());
+        assert!(waits(7).await.is_ok());
+        assert!(waits(8).await.is_err());
         // A local snapshot does not stand in for the incoming one.
         match_indexes.record_snapshot(Some(5));
-        assert!(waits(7).await.is_ok() && waits(8).await.is_err());
+        assert!(waits(7).await.is_ok());
+        assert!(waits(8).await.is_err());
         match_indexes.record_snapshot_failure();
         assert!(waits(7).await.is_ok_and(|held| held.is_ok()));
         assert!(waits(8).await.is_ok_and(|held| held.is_err()));

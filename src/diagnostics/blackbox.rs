@@ -662,8 +662,9 @@ mod tests {
                     most = most.max(of_log());
                 }
             }
+            assert!(most > bound / 2, "{log}: {most} bytes");
             assert!(
-                most > bound / 2 && most <= bound + BOX_INDEX_BYTES_MAX / 3,
+                most <= bound + BOX_INDEX_BYTES_MAX / 3,
                 "{log}: {most} bytes"
             );
             kept += most;
@@ -684,6 +685,7 @@ mod tests {
         assert_eq!(evict_oldest_box(&peers, NodeId(1)), None);
         open_copy(&peers.join("99").join("log"), "log").unwrap();
         let gone = evict_oldest_box(&peers, NodeId(99)).unwrap();
-        assert!(gone != NodeId(99) && !peers.join(gone.to_string()).exists());
+        assert!(gone != NodeId(99));
+        assert!(!peers.join(gone.to_string()).exists());
     }
 }

@@ -532,11 +532,9 @@ mod tests {
                 .1,
             "waits for a disk"
         );
-        assert!(
-            parse_thread_stat("").is_none()
-                && parse_thread_stat("17 (x").is_none()
-                && parse_thread_stat("17 (x) R 1").is_none()
-        );
+        assert!(parse_thread_stat("").is_none());
+        assert!(parse_thread_stat("17 (x").is_none());
+        assert!(parse_thread_stat("17 (x) R 1").is_none());
     }
 
     #[test]
@@ -545,8 +543,13 @@ mod tests {
         let held = std::os::unix::net::UnixStream::pair().unwrap();
         let (more_open, more_sockets) = count_open_files();
         drop(held);
+        assert!(open >= 3, "{open} {sockets} {more_open} {more_sockets}");
         assert!(
-            open >= 3 && more_open >= 2 && more_sockets >= 2,
+            more_open >= 2,
+            "{open} {sockets} {more_open} {more_sockets}"
+        );
+        assert!(
+            more_sockets >= 2,
             "{open} {sockets} {more_open} {more_sockets}"
         );
         let threads = threads();

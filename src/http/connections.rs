@@ -372,6 +372,7 @@ mod tests {
             drop(all);
         };
         let ((), memory) = tokio::join!(cut, connections.reserve_response_memory(20_000));
-        assert!(memory.is_some() && !quick.connection.is_evicted());
+        assert!(memory.is_some());
+        assert!(!quick.connection.is_evicted());
     }
 }

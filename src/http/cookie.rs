@@ -167,10 +167,10 @@ mod tests {
         let plain = set(&session, false, CLUSTER);
         let text = plain.to_str().unwrap();
         assert!(
-            text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; "))
-                && text.ends_with("; SameSite=Strict"),
+            text.starts_with(&format!("ringfort-{CLUSTER}=s-3_x; ")),
             "{text}"
         );
+        assert!(text.ends_with("; SameSite=Strict"), "{text}");
         let cleared = format!("__Host-ringfort-{CLUSTER}=; Max-Age=0; Path=/; ");
         assert!(clear(true, CLUSTER).to_str().unwrap().starts_with(&cleared));
         assert!(!format!("{secure:?}").contains("s-3_x"));

@@ -97,10 +97,8 @@ mod tests {
         ] {
             assert_eq!(explain(response.as_bytes(), false), None, "{response}");
         }
-        assert!(
-            !may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n")
-                && !may_be_refusal(b"a value: 4")
-                && !may_be_refusal(b"")
-        );
+        assert!(!may_be_refusal(b"HTTP/1.1 200 OK\r\n\r\n"));
+        assert!(!may_be_refusal(b"a value: 4"));
+        assert!(!may_be_refusal(b""));
     }
 }

@@ -164,13 +164,18 @@ mod tests {
     fn a_body_is_a_form_or_a_document_or_absent() {
         let form =
             |content_type, has_body| is_form(&headers(&[("content-type", content_type)]), has_body);
-        assert!(form("application/json", true) && form("multipart/form-data; boundary=x", true));
-        assert!(
-            form("Application/X-WWW-Form-URLencoded;charset=utf-8", true)
-                && is_form(&headers(&[]), false)
-        );
-        assert!(!form("text/plain", true) && !form("text/plain", false) && !form("", true));
-        assert!(!is_form(&headers(&[]), true) && !form("text/plain; application/json", true));
+        assert!(form("application/json", true));
+        assert!(form("multipart/form-data; boundary=x", true));
+        assert!(form(
+            "Application/X-WWW-Form-URLencoded;charset=utf-8",
+            true
+        ));
+        assert!(is_form(&headers(&[]), false));
+        assert!(!form("text/plain", true));
+        assert!(!form("text/plain", false));
+        assert!(!form("", true));
+        assert!(!is_form(&headers(&[]), true));
+        assert!(!form("text/plain; application/json", true));
         assert!(!is_form(
             &headers(&[
                 ("content-type", "application/json"),

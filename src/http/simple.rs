@@ -163,7 +163,8 @@ mod tests {
             take(&mut received).unwrap().body().size_hint().exact(),
             Some(3)
         );
-        assert!(take(&mut received).is_none() && received == "GET /v1");
+        assert!(take(&mut received).is_none());
+        assert!(received == "GET /v1");
     }
 
     #[test]
@@ -187,10 +188,8 @@ mod tests {
             "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_owned(),
         ] {
             let mut received = BytesMut::from(other.as_str());
-            assert!(
-                take(&mut received).is_none() && received == other.as_str(),
-                "{other:?}"
-            );
+            assert!(take(&mut received).is_none(), "{other:?}");
+            assert!(received == other.as_str(), "{other:?}");
         }
     }
 }

@@ -127,11 +127,8 @@ fn no_page_lies_outside_the_folders() {
 fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
     for page in PAGES.iter() {
         let html = html(&format!("{HOME}{}", page.address), "");
-        assert!(
-            page.html.starts_with("<h1 ") && html.matches("<h1").count() == 1,
-            "{}",
-            page.address
-        );
+        assert!(page.html.starts_with("<h1 "), "{}", page.address);
+        assert!(html.matches("<h1").count() == 1, "{}", page.address);
         let ids = attributes(&html, "id");
         assert_eq!(
             ids.iter().collect::<BTreeSet<_>>().len(),
@@ -144,10 +141,9 @@ fn every_page_has_one_title_and_unique_ids_and_loads_nothing_from_outside() {
             .skip(1)
             .map(|rest| rest.split('>').next().unwrap())
         {
-            assert!(
-                !tag.starts_with("script") && !tag.contains(" src=") && !tag.contains(" style="),
-                "<{tag}>"
-            );
+            assert!(!tag.starts_with("script"), "<{tag}>");
+            assert!(!tag.contains(" src="), "<{tag}>");
+            assert!(!tag.contains(" style="), "<{tag}>");
             let is_ours = attributes(tag, "href")
                 .iter()
                 .all(|address| address.starts_with("/static/"));
@@ -191,10 +187,8 @@ fn a_path_gives_a_page_an_example_or_nothing() {
         start.contains("<a href=\"/manual/guides/start\" aria-current=\"page\">"),
         "{start}"
     );
-    assert!(
-        start.contains("data-theme=\"dark\"")
-            && start.contains("value=\"dark\" aria-pressed=\"true\"")
-    );
+    assert!(start.contains("data-theme=\"dark\""));
+    assert!(start.contains("value=\"dark\" aria-pressed=\"true\""));
     assert_eq!(
         request("/manual/examples/gateway.py", ""),
         Content::Example(files::example("examples/gateway.py").unwrap())
@@ -255,10 +249,8 @@ fn the_search_needs_all_words_at_the_beginning_of_words() {
 #[test]
 fn the_search_escapes_the_query_and_the_excerpts() {
     let hostile = html(HOME, "\"><script>alert(1)</script>");
-    assert!(
-        !hostile.contains("<script") && hostile.contains("No section has all"),
-        "{hostile}"
-    );
+    assert!(!hostile.contains("<script"), "{hostile}");
+    assert!(hostile.contains("No section has all"), "{hostile}");
     let found = html(HOME, "ringfort ca ca.pem");
     assert!(
         found.contains("<mark>ca</mark> &#62; <mark>ca.pem</mark>"),

@@ -571,10 +571,8 @@ mod tests {
         ]) {
             assert!(Endpoint::new(url, &may_call).is_err(), "{url}");
         }
-        assert!(
-            Endpoint::from_admin_url("https://s3.example/b").is_ok()
-                && Endpoint::from_admin_url("http://[fe80::1]/b").is_err()
-        );
+        assert!(Endpoint::from_admin_url("https://s3.example/b").is_ok());
+        assert!(Endpoint::from_admin_url("http://[fe80::1]/b").is_err());
         let named = Endpoint::new("https://erp.example", &may_call).unwrap();
         let leads_to = ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"]
             .map(|it| named.may_resolve_to(&it.parse().unwrap()));

@@ -161,11 +161,8 @@ mod tests {
         assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
         let read = Record::parse(&line).unwrap();
         assert_eq!(FigureSample::of_record(&read), Some(sample), "{read:?}");
-        assert!(
-            FIGURES.len() <= LOG_FIELDS_MAX && line.len() < 1024,
-            "{} bytes",
-            line.len()
-        );
+        assert!(FIGURES.len() <= LOG_FIELDS_MAX, "{} bytes", line.len());
+        assert!(line.len() < 1024, "{} bytes", line.len());
     }
 
     #[test]

@@ -330,10 +330,8 @@ mod tests {
         assert_eq!(ends(&mut exits, &[SHORT]), [RestartDecision::Rescue]);
         assert_eq!((exits.ends(), exits.since_ms()), (RESCUE_AFTER_ENDS, 7));
         let until_then: Duration = (0..RESCUE_AFTER_ENDS).map(pause).sum();
-        assert!(
-            until_then < Duration::from_secs(60) && pause(1000) == Duration::from_secs(5),
-            "{until_then:?}"
-        );
+        assert!(until_then < Duration::from_secs(60), "{until_then:?}");
+        assert!(pause(1000) == Duration::from_secs(5), "{until_then:?}");
     }
 
     #[test]

@@ -314,11 +314,9 @@ mod tests {
     fn one_caller_has_a_lease_until_it_is_released_or_over() {
         let mut leases = Leases::default();
         let job = ComputationId(1);
-        assert!(
-            leases.ask(job, Ask::Peek, 0)
-                && leases.ask(job, Ask::Take, 0)
-                && leases.ask(ComputationId(2), Ask::Take, 0)
-        );
+        assert!(leases.ask(job, Ask::Peek, 0));
+        assert!(leases.ask(job, Ask::Take, 0));
+        assert!(leases.ask(ComputationId(2), Ask::Take, 0));
         assert!(!leases.ask(job, Ask::Take, 1));
         leases.ask(job, Ask::Release, 2);
         assert!(leases.ask(job, Ask::Take, 5));

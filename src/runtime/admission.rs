@@ -347,9 +347,8 @@ mod tests {
         let mut running = take(&permits.requests, REQUESTS_MAX).unwrap();
         let mut first = pin!(wait());
         let mut second = pin!(wait());
-        assert!(
-            first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none()
-        );
+        assert!(first.as_mut().now_or_never().is_none());
+        assert!(second.as_mut().now_or_never().is_none());
         let others = take(&permits.waiting, REQUESTS_WAITING_MAX - 2).unwrap();
         assert!(wait().now_or_never().unwrap().is_err(), "the line is full");
         drop((others, running.split(1)));

@@ -354,9 +354,7 @@ mod tests {
         );
 
         let reason = response.unwrap().request.unwrap().reason;
-        assert!(
-            reason.starts_with("a b\u{fffd}[2J") && reason.len() <= TEXT_BYTES_MAX + 3,
-            "{reason}"
-        );
+        assert!(reason.starts_with("a b\u{fffd}[2J"), "{reason}");
+        assert!(reason.len() <= TEXT_BYTES_MAX + 3, "{reason}");
     }
 }

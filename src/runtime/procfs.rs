@@ -224,7 +224,8 @@ mod tests {
                 .resident
                 .is_some_and(|bytes| bytes > 1024 * 1024)
         );
-        assert!(open_file_count(me).is_some_and(|count| count >= 3) && !is_stopped(me));
+        assert!(open_file_count(me).is_some_and(|count| count >= 3));
+        assert!(!is_stopped(me));
         assert!(super::major_faults().is_some_and(|faults| faults < 1 << 40));
         assert!(super::swapped_bytes().is_some_and(|bytes| bytes < 1 << 40));
         assert!(

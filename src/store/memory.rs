@@ -186,7 +186,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (memory, aside) = MemoryFile::open(dir.path()).unwrap();
         let own = memory.read(|known| (known.data.journal, known.control.journal));
-        assert!(aside.is_none() && !dir.path().join(NAME).exists());
+        assert!(aside.is_none());
+        assert!(!dir.path().join(NAME).exists());
         memory.change(|known| known.data.doubt = Some(7)).unwrap();
         let reach = Reach {
             journal: 1,
@@ -217,7 +218,8 @@ mod tests {
         let (anew, aside) = MemoryFile::open(dir.path()).unwrap();
         assert_eq!(fs::read(aside.unwrap()).unwrap(), bytes);
         let fresh = anew.read(|known| (known.data.journal, known.control.journal));
-        assert!(fresh.0 != own.0 && fresh.1 != own.1);
+        assert!(fresh.0 != own.0);
+        assert!(fresh.1 != own.1);
         anew.write_again().unwrap();
         assert_eq!(
             MemoryFile::open(dir.path())

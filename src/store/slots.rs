@@ -215,11 +215,11 @@ mod tests {
             std::assert_matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts);
         }
         assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.6.0".to_owned()));
+        assert!(slots.trial.is_none());
         assert!(
-            slots.trial.is_none()
-                && slots
-                    .refused
-                    .is_some_and(|refused| refused.release == "0.7.0")
+            slots
+                .refused
+                .is_some_and(|refused| refused.release == "0.7.0")
         );
     }
 

@@ -76,7 +76,8 @@ mod tests {
             files: files.map(|(free, total)| Files { free, total }),
         };
         let many = 1 << 20;
-        assert!(!space(9, None).is_short(9) && space(8, None).is_short(9));
+        assert!(!space(9, None).is_short(9));
+        assert!(space(8, None).is_short(9));
         assert!(!space(9, Some((FILES_RESERVE, many))).is_short(9));
         assert_eq!(
             space(9, Some((FILES_RESERVE - 1, many))).short_of_files(),
@@ -88,9 +89,7 @@ mod tests {
         );
         assert!(space(9, Some((9, 100))).is_short(9));
         assert!(!space(9, Some((CHECKPOINT_FILES - 1, many))).has_files_for_checkpoint());
-        assert!(
-            space(9, Some((CHECKPOINT_FILES, many))).has_files_for_checkpoint()
-                && space(9, None).has_files_for_checkpoint()
-        );
+        assert!(space(9, Some((CHECKPOINT_FILES, many))).has_files_for_checkpoint());
+        assert!(space(9, None).has_files_for_checkpoint());
     }
 }

@@ -286,9 +286,9 @@ fn each_tick_of_a_task_has_one_row_and_each_fence_one_holder() {
     }
     println!("{all:?}");
     // Six faults, five outcomes, elections, tries taken away, and rows.
+    assert!(all["rows of ticks"] >= 100_000, "{all:?}");
     assert!(
-        all["rows of ticks"] >= 100_000
-            && all.values().filter(|count| **count >= 1000).count() == 14,
+        all.values().filter(|count| **count >= 1000).count() == 14,
         "{all:?}"
     );
 }
@@ -319,11 +319,9 @@ fn a_cache_that_follows_the_watch_is_right_after_the_faults() {
         100,
     );
     assert!(campaign.violation.is_none(), "{}", campaign.describe());
-    assert!(
-        campaign.accepted == 100 && campaign.announced > 50_000 && campaign.cached > 3600,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.accepted == 100, "{}", campaign.describe());
+    assert!(campaign.announced > 50_000, "{}", campaign.describe());
+    assert!(campaign.cached > 3600, "{}", campaign.describe());
 }
 
 #[test]
@@ -368,11 +366,8 @@ fn every_acknowledged_change_reaches_each_sink() {
         60,
     );
     assert!(campaign.violation.is_none(), "{}", campaign.describe());
-    assert!(
-        campaign.accepted == 60 && campaign.delivered > 10_000,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.accepted == 60, "{}", campaign.describe());
+    assert!(campaign.delivered > 10_000, "{}", campaign.describe());
 }
 
 #[test]
@@ -409,11 +404,9 @@ fn strong_keys_are_linearizable() {
         },
         40,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 40 && campaign.purged > 100,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 40, "{}", campaign.describe());
+    assert!(campaign.purged > 100, "{}", campaign.describe());
     let answered: usize = (0..1000).map(|seed| duel::run(seed, None).unwrap()).sum();
     assert!(answered > 48_000, "{answered}");
 }
@@ -477,16 +470,11 @@ fn records_show_what_their_operations_give_and_a_strong_field_keeps_its_bound() 
         },
         25,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 25,
-        "{}",
-        campaign.describe()
-    );
-    assert!(
-        campaign.outlived_a_removal > 100 && campaign.refused_payments > 100 && campaign.purged > 0,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 25, "{}", campaign.describe());
+    assert!(campaign.outlived_a_removal > 100, "{}", campaign.describe());
+    assert!(campaign.refused_payments > 100, "{}", campaign.describe());
+    assert!(campaign.purged > 0, "{}", campaign.describe());
 }
 
 #[test]
@@ -560,11 +548,8 @@ fn no_current_file_loses_a_chunk_and_all_other_chunks_go() {
         },
         40,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 40,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 40, "{}", campaign.describe());
     let counts = campaign.files;
     let all = [
         counts.commits,
@@ -601,11 +586,8 @@ fn calls_of_objects_have_one_order_and_no_put_or_timer_is_lost() {
         },
         40,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 40,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 40, "{}", campaign.describe());
     let counts = campaign.objects;
     let all = [
         counts.calls,
@@ -644,11 +626,8 @@ fn a_queue_answers_as_a_sequential_one_and_every_job_ends() {
         },
         60,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 60,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 60, "{}", campaign.describe());
     let counts = campaign.queues;
     let all = [
         counts.puts,
@@ -687,16 +666,11 @@ fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
         },
         20,
     );
-    assert!(
-        campaign.violation.is_none() && campaign.accepted == 20,
-        "{}",
-        campaign.describe()
-    );
-    assert!(
-        campaign.leftovers > 20 && campaign.lost_versions > 20 && campaign.purged > 20,
-        "{}",
-        campaign.describe()
-    );
+    assert!(campaign.violation.is_none(), "{}", campaign.describe());
+    assert!(campaign.accepted == 20, "{}", campaign.describe());
+    assert!(campaign.leftovers > 20, "{}", campaign.describe());
+    assert!(campaign.lost_versions > 20, "{}", campaign.describe());
+    assert!(campaign.purged > 20, "{}", campaign.describe());
 }
 
 #[test]

@@ -113,10 +113,8 @@ async fn the_console_requires_a_sign_in_and_escapes_stored_text() {
     }
 
     let keys = browser.page("/data/readings").await;
-    assert!(
-        keys.contains("&#60;i&#62;pump") && !keys.contains("<i>pump"),
-        "{keys}"
-    );
+    assert!(keys.contains("&#60;i&#62;pump"), "{keys}");
+    assert!(!keys.contains("<i>pump"), "{keys}");
 }
 
 #[tokio::test]

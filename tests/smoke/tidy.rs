@@ -333,10 +333,8 @@ fn integration_tests_share_code_only_through_support() {
             );
         } else if has_tests {
             // An indented `use super::` belongs to an inline module, and stays within the file.
-            assert!(
-                !text.contains("\nuse super::") && !text.contains("\npub "),
-                "{file} shares code"
-            );
+            assert!(!text.contains("\nuse super::"), "{file} shares code");
+            assert!(!text.contains("\npub "), "{file} shares code");
         }
     }
 }

@@ -128,10 +128,8 @@ mod tests {
             refutes(Some(ago(20)), ago(60)),
             "the majority was lost long after the claim"
         );
-        assert!(
-            !refutes(Some(ago(59)), ago(60))
-                && !refutes(Some(ago(90)), ago(60))
-                && !refutes(None, ago(60))
-        );
+        assert!(!refutes(Some(ago(59)), ago(60)));
+        assert!(!refutes(Some(ago(90)), ago(60)));
+        assert!(!refutes(None, ago(60)));
     }
 }

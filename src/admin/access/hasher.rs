@@ -114,9 +114,12 @@ mod tests {
     fn a_password_is_kept_as_argon2id_with_a_salt_of_its_own() {
         let a = hash("correct horse").unwrap();
         let b = hash("correct horse").unwrap();
-        assert!(a.starts_with("$argon2id$") && a != b);
-        assert!(verify("correct horse", Some(&a)) && !verify("correct horsf", Some(&a)));
-        assert!(!verify("correct horse", Some(NO_PASSWORD)) && !verify("!", Some(NO_PASSWORD)));
+        assert!(a.starts_with("$argon2id$"));
+        assert!(a != b);
+        assert!(verify("correct horse", Some(&a)));
+        assert!(!verify("correct horsf", Some(&a)));
+        assert!(!verify("correct horse", Some(NO_PASSWORD)));
+        assert!(!verify("!", Some(NO_PASSWORD)));
         assert!(!verify("correct horse", None));
     }
 

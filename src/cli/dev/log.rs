@@ -139,10 +139,9 @@ mod tests {
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         let now = read("n1.log");
         let before = read("n1.log.1");
-        assert!(
-            now.ends_with("1 line 49\n") && now.len() <= 100 && before.len() == 100,
-            "{before}{now}"
-        );
+        assert!(now.ends_with("1 line 49\n"), "{before}{now}");
+        assert!(now.len() <= 100, "{before}{now}");
+        assert!(before.len() == 100, "{before}{now}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
         assert!(
             format!("{before}{now}")

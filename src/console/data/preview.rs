@@ -452,7 +452,9 @@ mod tests {
             PreviewMode::Formatted,
             1000,
         );
-        assert!(preview.name == "JSON" && preview.text.0.len() < 2000 && preview.note.is_some());
+        assert!(preview.name == "JSON");
+        assert!(preview.text.0.len() < 2000);
+        assert!(preview.note.is_some());
         for large in [
             vec![0; 1 << 20],
             vec![b'x'; 1 << 20],
@@ -486,11 +488,8 @@ mod tests {
         for value in ["<".repeat(400), "&".repeat(5000), "[\"<\"]".repeat(300)] {
             let preview = of("text/plain", value.as_bytes(), PreviewMode::Formatted, 1000);
             let sent = preview.text.to_string();
-            assert!(
-                (990..=1000).contains(&sent.len()) && preview.note.is_some(),
-                "{} bytes",
-                sent.len()
-            );
+            assert!((990..=1000).contains(&sent.len()), "{} bytes", sent.len());
+            assert!(preview.note.is_some(), "{} bytes", sent.len());
             assert_eq!(super::Verbatim::escaped_len(&preview.text.0), sent.len());
         }
     }

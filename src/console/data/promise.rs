@@ -113,21 +113,17 @@ mod tests {
     #[test]
     fn a_bucket_is_weak_only_if_a_read_may_miss_an_ack() {
         let strong = of(&Definition::default());
-        assert!(
-            !strong.weak
-                && strong.read.contains("always sees")
-                && strong.survives == "any one of 3"
-        );
+        assert!(!strong.weak);
+        assert!(strong.read.contains("always sees"));
+        assert!(strong.survives == "any one of 3");
         let weak = of(&Definition {
             r: 1,
             w: 1,
             ..Definition::default()
         });
-        assert!(
-            weak.weak
-                && weak.read.contains("may miss")
-                && weak.survives.contains("none for certain")
-        );
+        assert!(weak.weak);
+        assert!(weak.read.contains("may miss"));
+        assert!(weak.survives.contains("none for certain"));
         let five = of(&Definition {
             n: 5,
             r: 3,

@@ -239,10 +239,8 @@ mod tests {
                 for (hostile, plain) in [(&with.read, without.read), (&with.write, without.write)] {
                     assert!(plain.contains("/v1/kv/b/k"), "{plain}");
                     assert_eq!(hostile.replace(&path, "k"), plain);
-                    assert!(
-                        hostile.is_ascii() && !hostile.contains("bucket/key"),
-                        "{hostile}"
-                    );
+                    assert!(hostile.is_ascii(), "{hostile}");
+                    assert!(!hostile.contains("bucket/key"), "{hostile}");
                 }
             }
         }
@@ -261,10 +259,8 @@ mod tests {
             );
             for snippet in snippets.programs {
                 for program in [snippet.read, snippet.write] {
-                    assert!(
-                        program.contains("KEY_URL") && !program.contains("/kv/"),
-                        "{program}"
-                    );
+                    assert!(program.contains("KEY_URL"), "{program}");
+                    assert!(!program.contains("/kv/"), "{program}");
                 }
             }
         }

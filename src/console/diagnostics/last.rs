@@ -277,10 +277,8 @@ mod tests {
     fn a_chart_spans_from_the_first_sample_to_the_last() {
         let drawn = charts(&samples(&[1e6, 2e6, 1e6]));
         let path = &drawn[0].paths[0].path;
-        assert!(
-            path.starts_with("M0.0 ") && path.contains("L900.0 "),
-            "{path}"
-        );
+        assert!(path.starts_with("M0.0 "), "{path}");
+        assert!(path.contains("L900.0 "), "{path}");
         assert_eq!(drawn.len(), 4);
     }
 }

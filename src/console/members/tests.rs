@@ -148,9 +148,10 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
     assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
     assert_eq!(shown(&html), (1..=50).collect::<Vec<_>>());
     assert!(
-        html.contains("100 of 10000 machines need attention.") && html.contains("1 to 50 of 10000"),
+        html.contains("100 of 10000 machines need attention."),
         "{html}"
     );
+    assert!(html.contains("1 to 50 of 10000"), "{html}");
     assert_eq!(link(&html, "prev"), None);
     // Check a page in the middle, and the last page.
     let html = page(rows(10_000), filter_of("/members?after=5000"));
@@ -165,8 +166,9 @@ fn ten_thousand_machines_are_shown_page_by_page_and_each_page_is_light() {
         (shown(&html).len(), link(&html, "next")),
         (MEMBERS_ROWS_MAX, None)
     );
+    assert!(weight(&html) <= PAGE_BYTES_MAX, "{} bytes", weight(&html));
     assert!(
-        weight(&html) <= PAGE_BYTES_MAX && html.contains("9951 to 10000 of 10000"),
+        html.contains("9951 to 10000 of 10000"),
         "{} bytes",
         weight(&html)
     );
@@ -207,7 +209,8 @@ fn whoever_follows_the_links_sees_each_machine_once_and_comes_back_the_same_way(
     assert_eq!(link(&page(troubled(), filter_of(&at)), "prev"), None);
     // A page past the end has no rows, and only a link back.
     let html = page(rows(60), filter_of("/members?after=60"));
-    assert!(shown(&html).is_empty() && link(&html, "next").is_none());
+    assert!(shown(&html).is_empty());
+    assert!(link(&html, "next").is_none());
     assert_eq!(
         address(link(&html, "prev").unwrap()),
         "/members?show=all&find=&after=10"

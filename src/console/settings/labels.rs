@@ -403,10 +403,8 @@ mod tests {
     #[test]
     fn every_setting_has_a_label_and_a_page() {
         for (key, group) in ringfort_config::shared::keys() {
-            assert!(
-                !field(key).0.is_empty() && GROUPS.iter().any(|label| label.name == group.name),
-                "{key}"
-            );
+            assert!(!field(key).0.is_empty(), "{key}");
+            assert!(GROUPS.iter().any(|label| label.name == group.name), "{key}");
         }
     }
 }

@@ -127,11 +127,9 @@ mod tests {
             has_more_addresses: true,
             ..many.clone()
         });
-        assert!(
-            both.contains("last minute 420")
-                && both.contains("412 with one that is")
-                && both.contains("8 with one that does")
-        );
+        assert!(both.contains("last minute 420"));
+        assert!(both.contains("412 with one that is"));
+        assert!(both.contains("8 with one that does"));
         assert!(both.contains("from 3 or more addresses"), "{both}");
         assert!(
             describe(&ManyRefused {

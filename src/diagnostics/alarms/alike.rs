@@ -222,9 +222,7 @@ mod tests {
             )
         };
         assert_eq!(of(3), BTreeSet::from(["slow_disk"]));
-        assert!(
-            of(4).is_empty() && of(1).is_empty(),
-            "one machine is alike to nobody"
-        );
+        assert!(of(4).is_empty(), "one machine is alike to nobody");
+        assert!(of(1).is_empty(), "one machine is alike to nobody");
     }
 }

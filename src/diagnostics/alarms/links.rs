@@ -206,7 +206,8 @@ mod tests {
             let suspicions = [(NodeId(2), suspicions[0]), (NodeId(3), suspicions[1])].into();
             flapping_members(NodeId(1), &suspicions, |_| "gamma")
         };
-        assert!(findings_for([0, 0]).is_empty() && findings_for([2, 2]).is_empty());
+        assert!(findings_for([0, 0]).is_empty());
+        assert!(findings_for([2, 2]).is_empty());
         let three = findings_for([0, 3]);
         assert_eq!(
             (three.len(), three[0].key.subject),

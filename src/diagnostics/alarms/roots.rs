@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn hidden_directory_is_distinguished_from_a_removed_one() {
-        assert!(is_mounted_over(Path::new("/proc")) && !is_mounted_over(Path::new("/usr/bin")));
+        assert!(is_mounted_over(Path::new("/proc")));
+        assert!(!is_mounted_over(Path::new("/usr/bin")));
         let finding_for = |path: &str| missing_directory(path, Subject::Cluster);
         assert!(
             finding_for("/proc")

@@ -91,10 +91,8 @@ mod tests {
             why: "a later start is at 10.0.0.9:7400".to_owned(),
         };
         let text = describe(fenced, ", at 10.0.0.3:7400");
-        assert!(
-            text.contains("this one, at 10.0.0.3:7400") && text.contains("10.0.0.9:7400"),
-            "{text}"
-        );
+        assert!(text.contains("this one, at 10.0.0.3:7400"), "{text}");
+        assert!(text.contains("10.0.0.9:7400"), "{text}");
         let called = describe(
             DuplicateNode::Called {
                 from: "::ffff:10.0.0.9".parse().unwrap(),

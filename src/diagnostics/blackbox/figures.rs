@@ -373,10 +373,8 @@ mod tests {
                 "{figure:?}: {figures:?}"
             );
         }
-        assert!(
-            figures[&Figure::GetP50] < figures[&Figure::GetP99]
-                && !figures.contains_key(&Figure::PutP50)
-        );
+        assert!(figures[&Figure::GetP50] < figures[&Figure::GetP99]);
+        assert!(!figures.contains_key(&Figure::PutP50));
     }
 
     #[test]
@@ -399,10 +397,8 @@ mod tests {
             [1, 2, 3]
         );
         let last = FigureSample::of_record(&records[2]).unwrap();
-        assert!(
-            last.of(Figure::Memory) > 1e6 && last.of(Figure::OpenFiles) >= 3.0,
-            "{last:?}"
-        );
+        assert!(last.of(Figure::Memory) > 1e6, "{last:?}");
+        assert!(last.of(Figure::OpenFiles) >= 3.0, "{last:?}");
         assert!((last.of(Figure::Tasks) - 5.0).abs() < 1e-9);
     }
 }

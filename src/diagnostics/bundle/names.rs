@@ -468,10 +468,9 @@ mod tests {
         let mut names = Names::hidden(&state, [].iter());
         let shown =
             names.show("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
-        assert!(
-            !shown.contains("anna ") && !shown.contains("10.1.2.3") && !shown.contains("fd00"),
-            "{shown}"
-        );
+        assert!(!shown.contains("anna "), "{shown}");
+        assert!(!shown.contains("10.1.2.3"), "{shown}");
+        assert!(!shown.contains("fd00"), "{shown}");
         assert!(
             shown.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"),
             "{shown}"

@@ -340,10 +340,8 @@ mod tests {
             };
             found.classify().1
         };
-        assert!(
-            !of(None).contains("threads")
-                && of(Some(12)).contains("its service or container may have 12 (`TasksMax=`")
-        );
+        assert!(!of(None).contains("threads"));
+        assert!(of(Some(12)).contains("its service or container may have 12 (`TasksMax=`"));
     }
 
     #[test]
@@ -364,7 +362,8 @@ mod tests {
             "{}",
             of(6, Some(700 << 20))
         );
-        assert!(!of(6, None).contains("limited") && !of(9, Some(1)).contains("limited"));
+        assert!(!of(6, None).contains("limited"));
+        assert!(!of(9, Some(1)).contains("limited"));
     }
 
     #[test]
@@ -462,7 +461,11 @@ mod tests {
         for (raw, killed_by_watchdog, out_of_memory, crash_context, kind, part) in cases {
             let (actual, reason) = classify(raw, killed_by_watchdog, out_of_memory, crash_context);
             assert!(
-                actual == kind && reason.contains(part),
+                actual == kind,
+                "{raw} {killed_by_watchdog}: {actual:?} {reason}"
+            );
+            assert!(
+                reason.contains(part),
                 "{raw} {killed_by_watchdog}: {actual:?} {reason}"
             );
         }
@@ -485,15 +488,11 @@ mod tests {
             .1
         };
         let reason = classify(74, Some(16_384));
-        assert!(
-            reason.contains("files larger than 16384 bytes") && !reason.contains("an old one"),
-            "{reason}"
-        );
+        assert!(reason.contains("files larger than 16384 bytes"), "{reason}");
+        assert!(!reason.contains("an old one"), "{reason}");
         for other in [classify(74, None), classify(70, Some(16_384))] {
-            assert!(
-                other.contains("an old one") && !other.contains("larger"),
-                "{other}"
-            );
+            assert!(other.contains("an old one"), "{other}");
+            assert!(!other.contains("larger"), "{other}");
         }
     }
 

@@ -174,9 +174,9 @@ mod tests {
         std::fs::write(data.join("crashes"), "").unwrap();
         let ids = |report: Option<Report>| report.unwrap().id;
         let again = ids(kept("no"));
-        assert!(
-            again == ids(kept("no")) && again != ids(kept("other")) && again.node() == who.node
-        );
+        assert!(again == ids(kept("no")));
+        assert!(again != ids(kept("other")));
+        assert!(again.node() == who.node);
         let _held = data_dir::lock(data).unwrap();
         assert_eq!(report_of("no"), None, "another one runs there");
     }

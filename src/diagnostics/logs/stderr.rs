@@ -168,7 +168,8 @@ mod tests {
         assert!((30..=40).contains(&dropped), "64 KiB fit: {dropped}");
         let mut some = vec![0; 32 * 1024];
         reader.read_exact(&mut some).unwrap();
-        assert!(shown.show("later\n") && shown.show("last\n"));
+        assert!(shown.show("later\n"));
+        assert!(shown.show("last\n"));
         drop((shown, writer));
         let mut rest = String::new();
         reader.read_to_string(&mut rest).unwrap();

@@ -136,7 +136,8 @@ mod tests {
         )
         .unwrap();
         let mut ledger = MailLedger::read(dir.path());
-        assert!(ledger.remaining_this_hour(7_200_000) == 1 && ledger.crashes.contains("ab"));
+        assert!(ledger.remaining_this_hour(7_200_000) == 1);
+        assert!(ledger.crashes.contains("ab"));
         ledger.count_mail();
         ledger.write(dir.path()).unwrap();
         assert_eq!(
@@ -172,10 +173,10 @@ mod tests {
             ledger.reports.insert(crash(at_ms).id);
             for clock_ms in [now + 4 * DAY, ahead, behind, now] {
                 assert!(
-                    ledger.new_crashes(reports.clone(), clock_ms).is_empty()
-                        && ledger.crashes.is_empty(),
+                    ledger.new_crashes(reports.clone(), clock_ms).is_empty(),
                     "{ledger:?}"
                 );
+                assert!(ledger.crashes.is_empty(), "{ledger:?}");
             }
         }
     }

@@ -91,10 +91,8 @@ mod tests {
                 1,
                 "{queued_ms} {then_ms}"
             );
-            assert!(
-                waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty()
-                    && !path.exists()
-            );
+            assert!(waiting(dir.path(), Time::right(NOW + 4 * DAY), NOW + 4 * DAY).is_empty());
+            assert!(!path.exists());
         }
     }
 }

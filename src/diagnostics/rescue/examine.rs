@@ -168,7 +168,8 @@ mod tests {
         std::fs::create_dir_all(&dir).unwrap();
         identity::confirm(&dir, &identity::create(&dir, "n1").unwrap()).unwrap();
         let mut examiner = Examiner::default();
-        assert!(examiner.view().is_none() && !examiner.stop());
+        assert!(examiner.view().is_none());
+        assert!(!examiner.stop());
 
         // This runtime has one thread, so the first examination cannot finish before the test
         // yields.
@@ -181,6 +182,7 @@ mod tests {
         while examiner.view().unwrap().running {
             tokio::task::yield_now().await;
         }
-        assert!(!examiner.view().unwrap().checks.is_empty() && !examiner.stop());
+        assert!(!examiner.view().unwrap().checks.is_empty());
+        assert!(!examiner.stop());
     }
 }

@@ -244,7 +244,9 @@ mod tests {
         let caller = rescue
             .caller_of_session(session.secret.reveal(), None)
             .unwrap();
-        assert!(&*caller.name == "ann" && caller.may(Need::Observe) && !caller.may(Need::Operate));
+        assert!(&*caller.name == "ann");
+        assert!(caller.may(Need::Observe));
+        assert!(!caller.may(Need::Operate));
         assert!(rescue.caller_of_session("another", None).is_none());
         rescue.sign_out(&caller);
         assert!(

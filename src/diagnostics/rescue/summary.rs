@@ -517,10 +517,8 @@ mod tests {
             "{:?}",
             overview.steps
         );
-        assert!(
-            !dir.path().join("LOCK").exists() && !dir.path().join("blackbox").exists(),
-            "only looked at"
-        );
+        assert!(!dir.path().join("LOCK").exists(), "only looked at");
+        assert!(!dir.path().join("blackbox").exists(), "only looked at");
     }
 
     #[test]
@@ -535,8 +533,9 @@ mod tests {
             ends: 5,
             ..RescueHandover::default()
         }));
+        assert!(overview.means.contains("full"), "{overview:?}");
         assert!(
-            overview.means.contains("full") && overview.steps[0].words.contains("Make room"),
+            overview.steps[0].words.contains("Make room"),
             "{overview:?}"
         );
         assert_eq!(
@@ -553,7 +552,8 @@ mod tests {
             reserve: 0,
         };
         let page = location.log(&LogQuery::default(), "n1").unwrap();
-        assert!(page.lines.is_empty() && page.next.is_none(), "{page:?}");
+        assert!(page.lines.is_empty(), "{page:?}");
+        assert!(page.next.is_none(), "{page:?}");
     }
 
     #[test]
@@ -594,11 +594,8 @@ mod tests {
         }
         writer.flush().unwrap();
         let log = location.stopped().log;
-        assert!(
-            log.len() == 3
-                && log[0].contains("the disk fails")
-                && log[2].contains("the worker ended"),
-            "{log:#?}"
-        );
+        assert!(log.len() == 3, "{log:#?}");
+        assert!(log[0].contains("the disk fails"), "{log:#?}");
+        assert!(log[2].contains("the worker ended"), "{log:#?}");
     }
 }

@@ -36,10 +36,9 @@ fn a_sample_is_what_happened_in_between() {
         (1000, 0, 1, 1)
     );
     let near = |have: Option<u32>, want: u32| have.unwrap().abs_diff(want) <= want / 8;
-    assert!(
-        near(get.p50_us, 500) && near(get.p99_us, 990) && near(put.p99_us, 40_000),
-        "{get:?} {put:?}"
-    );
+    assert!(near(get.p50_us, 500), "{get:?} {put:?}");
+    assert!(near(get.p99_us, 990), "{get:?} {put:?}");
+    assert!(near(put.p99_us, 40_000), "{get:?} {put:?}");
     assert_eq!((delete.count, delete.p50_us), (0, None));
     assert!((sample.per_second(u64::from(get.count)) - 100.0).abs() < 1e-9);
     assert_eq!((sample.records, sample.syncs), (100, 10));
@@ -207,8 +206,9 @@ fn a_forecast_gives_a_time_only_for_a_long_and_shrinking_history() {
     else {
         panic!("no forecast");
     };
+    assert!(seconds.abs_diff(740 * 60) <= 1, "{seconds} {bytes_per_day}");
     assert!(
-        seconds.abs_diff(740 * 60) <= 1 && bytes_per_day.abs_diff(14_400 * MIB) < MIB,
+        bytes_per_day.abs_diff(14_400 * MIB) < MIB,
         "{seconds} {bytes_per_day}"
     );
     // Old history is ignored: free space shrank fast, but has been steady for seven hours.

@@ -250,10 +250,8 @@ mod tests {
         write_line(data, TIMELINE_DIR, now_ms);
         let report = marker.write_if_locked(true, 7, data).unwrap();
         assert_eq!((report.at_ms, report.uptime_ms), (last_active_ms, 480_000));
-        assert!(
-            report.at == time::rfc3339(last_active_ms) && report.id.made_ms() >= now_ms,
-            "{report:?}"
-        );
+        assert!(report.at == time::rfc3339(last_active_ms), "{report:?}");
+        assert!(report.id.made_ms() >= now_ms, "{report:?}");
     }
 
     #[test]
@@ -282,8 +280,9 @@ mod tests {
             "its own worker before"
         );
         let report = Crashes::of(data).read(&made.id).unwrap().unwrap();
+        assert!(report.kind == Kind::Power, "{}", report.reason);
         assert!(
-            report.kind == Kind::Power && report.reason.contains("killed at once"),
+            report.reason.contains("killed at once"),
             "{}",
             report.reason
         );
@@ -292,11 +291,11 @@ mod tests {
             "{}",
             report.reason
         );
+        assert!(report == made, "{report:?}");
         assert!(
-            report == made
-                && report
-                    .since_ms
-                    .is_some_and(|since_ms| since_ms <= report.at_ms),
+            report
+                .since_ms
+                .is_some_and(|since_ms| since_ms <= report.at_ms),
             "{report:?}"
         );
         let path = data.join("blackbox/running.json");

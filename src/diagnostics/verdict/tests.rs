@@ -29,10 +29,8 @@ fn alarm_on_n3(code: Code) -> Vec<Alarm> {
 #[track_caller]
 fn assert_begins(evidence: &Evidence<'_>, state: State, beginning: &str) {
     let verdict = evidence.verdict();
-    assert!(
-        verdict.state == state && verdict.text.starts_with(beginning),
-        "{verdict:?}"
-    );
+    assert!(verdict.state == state, "{verdict:?}");
+    assert!(verdict.text.starts_with(beginning), "{verdict:?}");
     assert_eq!(
         verdict.text.contains("All is well"),
         state == State::Ok,

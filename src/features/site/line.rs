@@ -330,10 +330,8 @@ mod tests {
             check("https://a.example:7480/").as_deref(),
             Some("https://a.example:7480")
         );
-        assert!(
-            check("http://127.0.0.1:7480").is_some()
-                && check("https://[2001:db8::1]:443").is_some()
-        );
+        assert!(check("http://127.0.0.1:7480").is_some());
+        assert!(check("https://[2001:db8::1]:443").is_some());
         for bad in [
             "http://a.example:7480",
             "https://a.example",

@@ -58,10 +58,8 @@ mod tests {
                 },
             );
         }
-        assert!(
-            answered.find((BucketId(1), OpId(0))).is_none()
-                && answered.find((BucketId(2), OpId(1))).is_none()
-        );
+        assert!(answered.find((BucketId(1), OpId(0))).is_none());
+        assert!(answered.find((BucketId(2), OpId(1))).is_none());
         assert_eq!(
             answered.find((BucketId(1), OpId(1))).map(|done| done.stamp),
             Some(Stamp(1))

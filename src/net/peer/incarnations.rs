@@ -70,20 +70,16 @@ mod tests {
     fn the_later_incarnation_counts_as_long_as_it_sends() {
         let incarnations = Incarnations::default();
         let incarnation = |start, draw| Some(Incarnation { start, draw });
-        assert!(
-            incarnations.admit(incarnation(3, 9), || false)
-                && incarnations.admit(incarnation(3, 9), || false)
-        );
+        assert!(incarnations.admit(incarnation(3, 9), || false));
+        assert!(incarnations.admit(incarnation(3, 9), || false));
         assert!(
             incarnations
                 .replaced(incarnation(3, 9))
                 .now_or_never()
                 .is_none()
         );
-        assert!(
-            !incarnations.admit(incarnation(2, 99), || false)
-                && !incarnations.admit(incarnation(3, 8), || false)
-        );
+        assert!(!incarnations.admit(incarnation(2, 99), || false));
+        assert!(!incarnations.admit(incarnation(3, 8), || false));
         assert!(
             incarnations
                 .replaced(incarnation(3, 9))
@@ -91,21 +87,17 @@ mod tests {
                 .is_none(),
             "who is refused ends nothing"
         );
+        assert!(incarnations.admit(None, || false));
+        assert!(incarnations.replaced(None).now_or_never().is_none());
+        assert!(incarnations.admit(incarnation(4, 1), || false));
         assert!(
-            incarnations.admit(None, || false)
-                && incarnations.replaced(None).now_or_never().is_none()
+            incarnations
+                .replaced(incarnation(3, 9))
+                .now_or_never()
+                .is_some()
         );
-        assert!(
-            incarnations.admit(incarnation(4, 1), || false)
-                && incarnations
-                    .replaced(incarnation(3, 9))
-                    .now_or_never()
-                    .is_some()
-        );
-        assert!(
-            !incarnations.admit(incarnation(3, 9), || false)
-                && incarnations.admit(incarnation(3, 9), || true)
-        );
+        assert!(!incarnations.admit(incarnation(3, 9), || false));
+        assert!(incarnations.admit(incarnation(3, 9), || true));
         assert!(
             incarnations
                 .replaced(incarnation(4, 1))

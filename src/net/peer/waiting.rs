@@ -162,12 +162,14 @@ mod tests {
     fn all_that_waits_is_taken_at_once_and_in_order() {
         let mut buffer = SendBuffer::to_peer(Lane::Requests);
         let mut batch = Vec::new();
-        assert!(!buffer.take(&mut batch) && buffer.is_empty());
+        assert!(!buffer.take(&mut batch));
+        assert!(buffer.is_empty());
         assert_eq!(
             (push(&mut buffer, b"a"), push(&mut buffer, b"bc")),
             (Ok((0, 0)), Ok((11, 0)))
         );
-        assert!(buffer.take(&mut batch) && buffer.is_empty());
+        assert!(buffer.take(&mut batch));
+        assert!(buffer.is_empty());
         assert_eq!(bodies(&batch), [b"a".to_vec(), b"bc".to_vec()]);
         assert_eq!(push(&mut buffer, b"d"), Ok((23, 0)));
         assert_eq!(buffer.clear(), 23, "a and bc were taken, d was not");
@@ -210,7 +212,8 @@ mod tests {
             .sum();
         assert!(buffer.bytes.len() <= 2 * GOSSIP_QUEUE_BYTES_MAX);
         let mut batch = Vec::new();
-        assert!(buffer.take(&mut batch) && batch.len() <= GOSSIP_QUEUE_BYTES_MAX);
+        assert!(buffer.take(&mut batch));
+        assert!(batch.len() <= GOSSIP_QUEUE_BYTES_MAX);
         let left = bodies(&batch);
         assert_eq!(left.len() + dropped, 1000);
         let first = u32::try_from(dropped).unwrap();

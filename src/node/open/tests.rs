@@ -53,8 +53,8 @@ async fn an_aborted_examination_reports_that_and_a_complete_one_names_every_part
         CheckStep::Begins(_) | CheckStep::Read | CheckStep::Done(_) => ControlFlow::Continue(()),
     });
     assert!(
-        names(&ended).ends_with(&["unfinished".to_owned()])
-            && !names(&ended).contains(&"objects".to_owned()),
+        names(&ended).ends_with(&["unfinished".to_owned()]),
         "{ended:?}"
     );
+    assert!(!names(&ended).contains(&"objects".to_owned()), "{ended:?}");
 }

@@ -223,7 +223,8 @@ fn the_clock_that_differs_from_most_is_the_wrong_one_also_where_it_is_the_own() 
         skewed(&[(node(1), 0), (node(2), -60_000)], node(1)),
         [(node(2), -60_000)]
     );
-    assert!(skewed(&[(node(1), 0)], node(1)).is_empty() && skewed(&[], node(1)).is_empty());
+    assert!(skewed(&[(node(1), 0)], node(1)).is_empty());
+    assert!(skewed(&[], node(1)).is_empty());
 }
 
 #[test]
@@ -347,7 +348,11 @@ fn only_new_thread_refusals_are_reported_and_for_a_minute() {
     );
     assert!(!threads.observe(63_001, 8), "there was none for a minute");
     assert!(
-        !threads.observe(64_000, 2) && threads.observe(65_000, 3),
+        !threads.observe(64_000, 2),
+        "another group counts from its own beginning"
+    );
+    assert!(
+        threads.observe(65_000, 3),
         "another group counts from its own beginning"
     );
 }
@@ -402,7 +407,8 @@ fn many_refused_tokens_are_reported_while_the_refusals_last() {
     );
 
     let (mut over, now_ms) = refused(50, 20, 1);
-    assert!(over.summary(now_ms + 9_000).is_some() && over.summary(now_ms + 15_000).is_none());
+    assert!(over.summary(now_ms + 9_000).is_some());
+    assert!(over.summary(now_ms + 15_000).is_none());
     assert_eq!(over.summary(now_ms + 600_000), None);
 }
 
@@ -411,10 +417,8 @@ fn the_summary_notes_that_some_addresses_were_not_recorded() {
     let (mut refused, now_ms) = refused(100, 30, 200);
     let summary = refused.summary(now_ms).unwrap();
     // A step begins where the one before it ended, in the middle of all addresses.
-    assert!(
-        summary.has_more_addresses && (64..=2 * 64).contains(&summary.addresses),
-        "{summary:?}"
-    );
+    assert!(summary.has_more_addresses, "{summary:?}");
+    assert!((64..=2 * 64).contains(&summary.addresses), "{summary:?}");
     assert_eq!(summary.unknown + summary.forbidden, 3_000);
 }
 

@@ -163,10 +163,8 @@ mod tests {
                 regex: Some(bad.to_owned()),
             };
             let message = Filter::new(&search).unwrap_err().to_string();
-            assert!(
-                !message.contains('\n') && message.contains('`'),
-                "{message}"
-            );
+            assert!(!message.contains('\n'), "{message}");
+            assert!(message.contains('`'), "{message}");
         }
         let long = CrashSearch {
             text: Some("x".repeat(300)),

@@ -65,7 +65,8 @@ fn the_largest_report_fits_and_lists_what_was_cut() {
         "{:?}",
         worst.cut
     );
-    assert!(!bytes.contains(&0x1b) && Report::parse(&bytes).unwrap() == worst);
+    assert!(!bytes.contains(&0x1b));
+    assert!(Report::parse(&bytes).unwrap() == worst);
 }
 
 #[test]
@@ -92,7 +93,9 @@ fn foreign_bytes_are_refused_before_they_cost_anything() {
 fn an_id_sorts_by_time_and_is_never_a_path() {
     let one = CrashId::new(999, NodeId(70), u32::MAX);
     let two = CrashId::new(1_000_000_000_000, NodeId(7), 0);
-    assert!(one < two && CrashId::parse(one.as_str()) == Some(one) && two.node() == NodeId(7));
+    assert!(one < two);
+    assert!(CrashId::parse(one.as_str()) == Some(one));
+    assert!(two.node() == NodeId(7));
     for bad in [
         "",
         "..",

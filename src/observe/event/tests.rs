@@ -80,7 +80,8 @@ fn a_member_causes_events_when_it_joins_fails_returns_and_leaves() {
         ..member(Status::Down)
     }));
     assert_eq!(kinds(&leaving, &removed), [Kind::MemberRemoved]);
-    assert!(between(&scene(None), &removed).is_empty() && between(&removed, &removed).is_empty());
+    assert!(between(&scene(None), &removed).is_empty());
+    assert!(between(&removed, &removed).is_empty());
 }
 
 #[test]
@@ -257,9 +258,11 @@ fn a_subscriber_that_reconnects_gets_the_missed_events_or_a_gap() {
         [9, 10, 11].map(|seq| kept.after(seq).missed),
         [true, false, false]
     );
-    assert!(kept.after(last).events.is_empty() && !kept.after(last).missed);
+    assert!(kept.after(last).events.is_empty());
+    assert!(!kept.after(last).missed);
     // A number from another run gets all kept events, and the flag that some were missed.
-    assert!(kept.after(last + 1).missed && seqs(last + 1).len() == EVENTS_KEPT);
+    assert!(kept.after(last + 1).missed);
+    assert!(seqs(last + 1).len() == EVENTS_KEPT);
 }
 
 fn numbered(seq: u64, event: Event) -> NumberedEvent {
@@ -312,10 +315,8 @@ fn a_new_leader_a_pause_and_a_recovery_are_reported() {
         ..ClusterSnapshot::default()
     };
     assert_eq!(kinds(&led(1, 3), &led(2, 4)), [Kind::LeaderChanged]);
-    assert!(
-        between(&led(1, 3), &led(1, 5)).is_empty()
-            && between(&ClusterSnapshot::default(), &led(1, 1)).is_empty()
-    );
+    assert!(between(&led(1, 3), &led(1, 5)).is_empty());
+    assert!(between(&ClusterSnapshot::default(), &led(1, 1)).is_empty());
     let paused = ClusterSnapshot {
         paused: Some("a backup".to_owned()),
         ..ClusterSnapshot::default()

@@ -97,11 +97,8 @@ fn any_record_fits_into_a_line() {
             line.len()
         );
         let read = Record::parse(&line).unwrap();
-        assert!(
-            read.message.contains("bytes in all)") && head(&line).is_some(),
-            "{}",
-            read.message
-        );
+        assert!(read.message.contains("bytes in all)"), "{}", read.message);
+        assert!(head(&line).is_some(), "{}", read.message);
     }
 }
 
@@ -112,7 +109,8 @@ fn stamps_follow_what_caused_what_and_no_clock_gone_wrong() {
     local = local.next(5000);
     // The other clock is a second behind, but its later stamps still sort after the local one.
     remote = remote.receive(local, 4000).next(4000);
-    assert!(remote > local && remote.ms() == 5000);
+    assert!(remote > local);
+    assert!(remote.ms() == 5000);
     assert!(remote.next(4000) > remote);
     assert_eq!(remote.next(9000).ms(), 9000);
     assert_eq!(
@@ -129,19 +127,15 @@ fn what_would_steer_a_terminal_is_shown_as_text() {
     let evil = "\u{1b}[2J\u{1b}]0;title\u{7}\r\u{8}\u{9b}31m\u{202e}abc\u{200b}\u{2028}<script>\n2026 ERROR forged";
     let shown = text::one_line(evil);
     assert!(shown.chars().all(text::is_harmless), "{shown}");
-    assert!(
-        shown.contains("\\u{1b}[2J") && shown.contains("<script>\\n2026 ERROR forged"),
-        "{shown}"
-    );
+    assert!(shown.contains("\\u{1b}[2J"), "{shown}");
+    assert!(shown.contains("<script>\\n2026 ERROR forged"), "{shown}");
     let lines = text::lines("panic\nat a.rs\n\u{1b}[1m");
     assert_eq!(lines, "panic\n    at a.rs\n    \\u{1b}[1m");
     assert_eq!(text::from_bytes(b"a\xff\xfe\xc3\xa9"), "a\\xff\\xfe\u{e9}");
     let mut long = "é".repeat(100);
     text::cut(&mut long, 50);
-    assert!(
-        long.len() <= 50 && long.ends_with("… (200 bytes in all)"),
-        "{long}"
-    );
+    assert!(long.len() <= 50, "{long}");
+    assert!(long.ends_with("… (200 bytes in all)"), "{long}");
     let line = text::line(&record(Stamp::of_ms(1_795_188_990_123).0, 1, 1), "n1");
     assert!(
         line.starts_with(
@@ -215,21 +209,17 @@ fn each_part_of_a_search_decides() {
         level: Some(level),
         ..LineSearch::default()
     };
-    assert!(
-        matches(level(Level::Info), &one)
-            && matches(level(Level::Trace), &one)
-            && !matches(level(Level::Warn), &one)
-    );
+    assert!(matches(level(Level::Info), &one));
+    assert!(matches(level(Level::Trace), &one));
+    assert!(!matches(level(Level::Warn), &one));
     let time = |since_ms, until_ms| LineSearch {
         since_ms: Some(since_ms),
         until_ms: Some(until_ms),
         ..LineSearch::default()
     };
-    assert!(
-        matches(time(5000, 5000), &one)
-            && !matches(time(5001, 9000), &one)
-            && !matches(time(0, 4999), &one)
-    );
+    assert!(matches(time(5000, 5000), &one));
+    assert!(!matches(time(5001, 9000), &one));
+    assert!(!matches(time(0, 4999), &one));
 }
 
 #[test]
@@ -252,10 +242,8 @@ fn an_expression_that_costs_too_much_is_refused_and_none_takes_for_ever() {
         &"x".repeat(300),
     ] {
         let message = new(bad).unwrap_err().to_string();
-        assert!(
-            !message.contains('\n') && message.contains('`'),
-            "{message}"
-        );
+        assert!(!message.contains('\n'), "{message}");
+        assert!(message.contains('`'), "{message}");
     }
     let mut long = record(1, 1, 1);
     long.message = "a".repeat(10_000);

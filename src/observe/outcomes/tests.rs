@@ -182,10 +182,8 @@ fn a_stop_is_still_found_hours_and_days_later() {
         let reported = found(3 * DAY + later, |step| {
             vec![(reads(OK), if step < 3 * DAY { noisy(step, 100) } else { 0 })]
         });
-        assert!(
-            reported.len() == 1 && reported[0].contains("stopped"),
-            "{later}: {reported:?}"
-        );
+        assert!(reported.len() == 1, "{later}: {reported:?}");
+        assert!(reported[0].contains("stopped"), "{later}: {reported:?}");
     }
     let ends = 8 * DAY + 11 * HOUR;
     for later in [3 * MINUTE + 4 * HOUR, 6 * HOUR, DAY + 4 * HOUR, 3 * DAY] {
@@ -199,8 +197,9 @@ fn a_stop_is_still_found_hours_and_days_later() {
                 },
             )]
         });
+        assert!(reported.len() == 1, "a shop, {later}: {reported:?}");
         assert!(
-            reported.len() == 1 && !reported[0].contains("rose"),
+            !reported[0].contains("rose"),
             "a shop, {later}: {reported:?}"
         );
     }

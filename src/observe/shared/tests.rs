@@ -17,11 +17,8 @@ fn each_piece_is_listed_once_and_fully_described() {
     );
     for piece in PIECES {
         for text in [piece.what, piece.why, piece.stops, piece.goes_on] {
-            assert!(
-                text.ends_with('.') && !text.contains("  "),
-                "{}: {text}",
-                piece.name
-            );
+            assert!(text.ends_with('.'), "{}: {text}", piece.name);
+            assert!(!text.contains("  "), "{}: {text}", piece.name);
         }
     }
 }

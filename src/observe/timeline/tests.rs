@@ -438,10 +438,8 @@ fn an_entry_of_a_later_release_stands_without_a_cause() {
 
 #[test]
 fn changes_of_access_are_listed_only_if_they_take_something_away() {
-    assert!(
-        is_in_timeline("sends devices away from node 3: a new fan")
-            && is_in_timeline("lets node 3 leave")
-    );
+    assert!(is_in_timeline("sends devices away from node 3: a new fan"));
+    assert!(is_in_timeline("lets node 3 leave"));
     assert!(
         [
             "removes bucket `b` with all its data",
@@ -451,10 +449,8 @@ fn changes_of_access_are_listed_only_if_they_take_something_away() {
         .into_iter()
         .all(is_in_timeline)
     );
-    assert!(
-        !is_in_timeline("makes token `t` for admin")
-            && !is_in_timeline("gives user `sam` another password")
-    );
+    assert!(!is_in_timeline("makes token `t` for admin"));
+    assert!(!is_in_timeline("gives user `sam` another password"));
 }
 
 #[test]

@@ -259,9 +259,8 @@ mod tests {
         ] {
             assert_eq!(site.covers(bucket, start), covered, "{bucket} {start:?}");
         }
-        assert!(
-            area("readings").covers("readings", b"") && area("readings/").covers("readings", b"a")
-        );
+        assert!(area("readings").covers("readings", b""));
+        assert!(area("readings/").covers("readings", b"a"));
         assert!(!area("readings").covers("other", b""));
     }
 
@@ -291,10 +290,8 @@ mod tests {
             area("documents/hours").subject(),
             Subject::Bucket("documents")
         );
-        assert!(
-            !area("document:hours").covers("hours", b"")
-                && !area("document:hours").covers("sink:hours", b"")
-        );
+        assert!(!area("document:hours").covers("hours", b""));
+        assert!(!area("document:hours").covers("sink:hours", b""));
         for bad in [
             "document:",
             "document:a/b",
@@ -340,10 +337,8 @@ mod tests {
                 .is_err()
         );
         let long = format!("a/{}", "x".repeat(1024));
-        assert!(
-            rights(&[Scope::Data], &[&long]).check().is_ok()
-                && rights(&[Scope::Data], &[&long, &long]).check().is_err()
-        );
+        assert!(rights(&[Scope::Data], &[&long]).check().is_ok());
+        assert!(rights(&[Scope::Data], &[&long, &long]).check().is_err());
     }
 
     #[test]

@@ -185,7 +185,8 @@ mod tests {
     #[test]
     fn a_device_token_opens_values_and_nothing_else() {
         let device = [Scope::DeviceRead, Scope::DeviceWrite];
-        assert!(Need::ReadValues.met_by(&device) && Need::WriteValues.met_by(&device));
+        assert!(Need::ReadValues.met_by(&device));
+        assert!(Need::WriteValues.met_by(&device));
         for need in [
             Need::ReadData,
             Need::Data,
@@ -222,10 +223,8 @@ mod tests {
             Need::Observe,
             Need::Metrics,
         ] {
-            assert!(
-                may(need, Scope::DataRead) && may(need, Scope::Data),
-                "{need:?}"
-            );
+            assert!(may(need, Scope::DataRead), "{need:?}");
+            assert!(may(need, Scope::Data), "{need:?}");
         }
         for need in [
             Need::WriteValues,
@@ -236,7 +235,8 @@ mod tests {
         ] {
             assert!(!may(need, Scope::DataRead), "{need:?}");
         }
-        assert!(!may(Need::ReadData, Scope::Support) && !may(Need::ReadData, Scope::Operate));
+        assert!(!may(Need::ReadData, Scope::Support));
+        assert!(!may(Need::ReadData, Scope::Operate));
     }
 
     #[test]

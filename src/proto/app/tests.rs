@@ -71,7 +71,8 @@ fn initial_state() -> State {
 fn concurrent_commands_move_the_app_by_one_version() {
     let mut state = initial_state();
     apply(&mut state, activate(0, 0, &[])).unwrap();
-    assert!(!state.sections.app.is_on_trial && apply(&mut state, roll_back(1)).is_err());
+    assert!(!state.sections.app.is_on_trial);
+    assert!(apply(&mut state, roll_back(1)).is_err());
 
     for number in 1..8 {
         apply(&mut state, activate(number.into(), number, &[])).unwrap();
@@ -81,9 +82,8 @@ fn concurrent_commands_move_the_app_by_one_version() {
         Ok(Applied::Unchanged)
     );
     assert!(apply(&mut state, activate(7, 9, &[])).is_err());
-    assert!(
-        state.sections.app.is_on_trial_at(9) && !state.sections.app.is_on_trial_at(9 + TRIAL_MS)
-    );
+    assert!(state.sections.app.is_on_trial_at(9));
+    assert!(!state.sections.app.is_on_trial_at(9 + TRIAL_MS));
 
     assert_eq!(
         [8, 8, 8].map(|revision| apply(&mut state, roll_back(revision)).is_ok()),
@@ -124,10 +124,12 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
     ] {
         apply(&mut state, command).unwrap();
     }
-    assert!(state.tasks.all["t"].paused && state.sections.app.alarms.is_empty());
+    assert!(state.tasks.all["t"].paused);
+    assert!(state.sections.app.alarms.is_empty());
 
     apply(&mut state, roll_back(2)).unwrap();
-    assert!(!state.tasks.all["t"].paused && state.tasks.all["u"].paused);
+    assert!(!state.tasks.all["t"].paused);
+    assert!(state.tasks.all["u"].paused);
 }
 
 #[test]
@@ -179,9 +181,14 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
             .is_some()
     };
 
-    assert!(fails(10, 499, 0) && fails(21, 100, 10));
-    assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
-    assert!(fails(100, 100, 60) && !fails(70, 100, 60) && !fails(100, 100, 100));
+    assert!(fails(10, 499, 0));
+    assert!(fails(21, 100, 10));
+    assert!(!fails(9, 9, 0));
+    assert!(!fails(10, 500, 0));
+    assert!(!fails(20, 100, 10));
+    assert!(fails(100, 100, 60));
+    assert!(!fails(70, 100, 60));
+    assert!(!fails(100, 100, 100));
     assert!(
         tally(10, 10, |call| call)
             .failure_reason(&tally(1, 1, |_| 1))

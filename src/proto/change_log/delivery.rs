@@ -168,16 +168,14 @@ mod tests {
         let mut delivery = Delivery::default();
         for status in [401, 404, 429, 500].repeat(4) {
             let now_ms = delivery.not_before_ms();
+            assert!(delivery.next(now_ms, || vec![1]).is_some());
             assert!(
-                delivery.next(now_ms, || vec![1]).is_some()
-                    && delivery
-                        .answered(Answer::of_status(status), now_ms)
-                        .is_empty()
+                delivery
+                    .answered(Answer::of_status(status), now_ms)
+                    .is_empty()
             );
-            assert!(
-                delivery.next(now_ms, || vec![1]).is_none()
-                    && delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX
-            );
+            assert!(delivery.next(now_ms, || vec![1]).is_none());
+            assert!(delivery.not_before_ms() <= now_ms + PAUSE_MS_MAX);
         }
         let now_ms = delivery.not_before_ms();
         let mut waiting = Vec::from_iter(0..512);

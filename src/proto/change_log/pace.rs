@@ -157,7 +157,11 @@ mod tests {
             let (took_ms, best_ms) =
                 send(&mut pace, 3000, 10, |load| load.entries as u64 * entry_ms);
             assert!(
-                took_ms <= best_ms * 5 / 4 && pace.entries_max() < 300,
+                took_ms <= best_ms * 5 / 4,
+                "{entry_ms} ms: {took_ms} ms, {pace:?}"
+            );
+            assert!(
+                pace.entries_max() < 300,
                 "{entry_ms} ms: {took_ms} ms, {pace:?}"
             );
             send(&mut pace, 2000, 10, |_| 1);

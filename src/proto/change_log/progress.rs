@@ -404,18 +404,14 @@ mod tests {
         sinks.add(new);
         sinks.add(later);
         ledger.record(new, id, Outcome::Parked, "no");
-        assert!(
-            !is_done_after_a_save(&mut ledger, &sinks)
-                && ledger.waiting(new, segment, &held).is_empty()
-        );
+        assert!(!is_done_after_a_save(&mut ledger, &sinks));
+        assert!(ledger.waiting(new, segment, &held).is_empty());
         let mut order = Progress::default();
         order.request_resend(old, 9, held.clone());
         ledger.learn(segment, &order);
         ledger.record(new, id, Outcome::Dropped, "");
-        assert!(
-            !is_done_after_a_save(&mut ledger, &sinks)
-                && ledger.waiting(old, segment, &held) == held
-        );
+        assert!(!is_done_after_a_save(&mut ledger, &sinks));
+        assert!(ledger.waiting(old, segment, &held) == held);
         ledger.record(old, id, Outcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
     }
@@ -432,15 +428,18 @@ mod tests {
         progress.record(sink, dot, Outcome::Delivered);
         for order in [1, 2] {
             progress.request_resend(sink, order, held.clone());
-            assert!(progress.parked(sink).is_empty() && progress.waiting(sink, &held) == held);
+            assert!(progress.parked(sink).is_empty());
+            assert!(progress.waiting(sink, &held) == held);
             progress.park(sink, dot, "no");
-            assert!(progress.parked(sink) == held && progress.waiting(sink, &held).is_empty());
+            assert!(progress.parked(sink) == held);
+            assert!(progress.waiting(sink, &held).is_empty());
             assert_eq!(progress.needed(sink, &held), held);
         }
         let earlier = progress.clone();
         progress.record(sink, dot, Outcome::Dropped);
         progress.merge(&earlier);
-        assert!(progress.parked(sink).is_empty() && progress.needed(sink, &held).is_empty());
+        assert!(progress.parked(sink).is_empty());
+        assert!(progress.needed(sink, &held).is_empty());
         assert_eq!(progress.with(sink, Outcome::Delivered), held);
     }
 

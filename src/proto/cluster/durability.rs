@@ -501,10 +501,12 @@ mod tests {
             (VoteGuard::Broken, 9),
             (VoteGuard::CatchingUp { floor: 5 }, 4),
         ] {
-            assert!(!vote_guard.may_vote() && !vote_guard.may_take(term));
+            assert!(!vote_guard.may_vote());
+            assert!(!vote_guard.may_take(term));
         }
         let vote_guard = VoteGuard::CatchingUp { floor: 5 };
-        assert!(vote_guard.may_take(5) && !vote_guard.may_vote());
+        assert!(vote_guard.may_take(5));
+        assert!(!vote_guard.may_vote());
         assert_eq!(
             (
                 vote_guard.after(None),
@@ -520,6 +522,7 @@ mod tests {
             ),
             (VoteGuard::Asking, VoteGuard::Broken)
         );
-        assert!(VoteGuard::Kept.may_vote() && VoteGuard::Kept.may_take(0));
+        assert!(VoteGuard::Kept.may_vote());
+        assert!(VoteGuard::Kept.may_take(0));
     }
 }

@@ -233,9 +233,8 @@ mod tests {
         let golden = "ringfort-join-AWQABwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQ\
                       kJCYCg8cKxNAINMTAuMC4wLjE6NzQwMA5bZmQwMDo6MV06NzQwMNCDryw";
         assert_eq!(text, golden);
-        assert!(
-            token().seems_expired(1_800_000_000_000) && !token().seems_expired(1_799_999_999_999)
-        );
+        assert!(token().seems_expired(1_800_000_000_000));
+        assert!(!token().seems_expired(1_799_999_999_999));
     }
 
     #[test]
@@ -294,10 +293,8 @@ mod tests {
     #[test]
     fn the_secret_is_not_printed_and_the_cluster_knows_only_its_hash() {
         let shown = format!("{:?}", token());
-        assert!(
-            shown.contains("[redacted]") && !shown.contains("9, 9"),
-            "{shown}"
-        );
+        assert!(shown.contains("[redacted]"), "{shown}");
+        assert!(!shown.contains("9, 9"), "{shown}");
         assert_ne!(token().secret_hash(), [9; 32]);
         assert_ne!(
             token().secret_hash(),

@@ -475,14 +475,16 @@ mod tests {
         purge.agreed(B, &[true, true], 1);
         purge.agreed(C, &[true, true], 1);
         purge.refused();
+        assert!(purge.has_ended(), "the own floor was as high already");
         assert!(
-            purge.has_ended() && purge.poll_effect().is_none(),
+            purge.poll_effect().is_none(),
             "the own floor was as high already"
         );
         let mut purge = begin();
         purge.agreed(B, &[true, true], 1);
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
-        assert!(purge.has_ended() && purge.poll_effect().is_none());
+        assert!(purge.has_ended());
+        assert!(purge.poll_effect().is_none());
         purge.agreed(C, &[true, true], RESPONSE_TIMEOUT_MS);
         assert_eq!(purge.poll_effect(), None, "too late");
         let mut purge = begin();

@@ -94,8 +94,9 @@ mod tests {
             );
             *firsts.entry(chosen[0]).or_insert(0) += 1;
         }
+        assert!(firsts.len() == 3, "{firsts:?}");
         assert!(
-            firsts.len() == 3 && firsts.values().all(|count| (60..140).contains(count)),
+            firsts.values().all(|count| (60..140).contains(count)),
             "{firsts:?}"
         );
     }

@@ -257,10 +257,8 @@ mod tests {
             timer.handle_pre_vote_grant(NodeId(2), 1, LEASE + 2, &three(), 0),
             None
         );
-        assert!(
-            timer.has_recent_leader(LEASE + 1 + LEASE - 1)
-                && !timer.has_recent_leader(LEASE + 1 + LEASE)
-        );
+        assert!(timer.has_recent_leader(LEASE + 1 + LEASE - 1));
+        assert!(!timer.has_recent_leader(LEASE + 1 + LEASE));
     }
 
     #[test]

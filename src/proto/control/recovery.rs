@@ -188,8 +188,10 @@ mod tests {
                 .into_iter()
                 .all(|epoch| epoch <= state.layout.version)
         );
-        assert!(state.next_node > before.next_node && state.next_bucket > before.next_bucket);
-        assert!(state.next_token > before.next_token && state.next_invite > before.next_invite);
+        assert!(state.next_node > before.next_node);
+        assert!(state.next_bucket > before.next_bucket);
+        assert!(state.next_token > before.next_token);
+        assert!(state.next_invite > before.next_invite);
         let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(removed), [true, true, false]);
         // Recovery gives up no data.

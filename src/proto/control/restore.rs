@@ -440,7 +440,8 @@ mod tests {
             ["", "=t1", "b", "c"],
             "the stored form"
         );
-        assert!(!state.is_app_held() && state.is_being_restored());
+        assert!(!state.is_app_held());
+        assert!(state.is_being_restored());
 
         assert!(state.apply(closed.retaining(|name| name != "c")).is_err());
         assert_eq!(

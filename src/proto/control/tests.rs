@@ -242,7 +242,8 @@ fn sessions_are_few_and_expired_ones_go() {
         USER_SESSIONS_MAX + 1,
         "the other user's is not theirs to take"
     );
-    assert!(!state.sessions.contains_key(&[3; 32]) && state.sessions.contains_key(&[4; 32]));
+    assert!(!state.sessions.contains_key(&[3; 32]));
+    assert!(state.sessions.contains_key(&[4; 32]));
     state.apply(session("ann", 100, 1010)).unwrap();
     assert!(
         state

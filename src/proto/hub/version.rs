@@ -98,20 +98,18 @@ mod tests {
         let unordered = hub_test_list("UNORDERED");
         assert!(!unordered.is_empty());
         for version in unordered {
-            assert!(
-                !has_order(version) && !is_higher(version, "0") && !is_higher("9", version),
-                "{version}"
-            );
+            assert!(!has_order(version), "{version}");
+            assert!(!is_higher(version, "0"), "{version}");
+            assert!(!is_higher("9", version), "{version}");
         }
     }
 
     #[test]
     fn a_prefix_a_build_and_zeros_make_no_difference() {
         for other in ["v1", "1.0", "01.0.0", "1.0.0+7"] {
-            assert!(
-                has_order(other) && !is_higher("1.0.0", other) && !is_higher(other, "1.0.0"),
-                "{other}"
-            );
+            assert!(has_order(other), "{other}");
+            assert!(!is_higher("1.0.0", other), "{other}");
+            assert!(!is_higher(other, "1.0.0"), "{other}");
         }
     }
 }

@@ -139,7 +139,8 @@ mod tests {
             "{made:?}"
         );
         let is_too_old = |minutes| schedule.is_too_old(begin, begin + minutes * MINUTE);
-        assert!(!is_too_old(149) && is_too_old(151));
+        assert!(!is_too_old(149));
+        assert!(is_too_old(151));
     }
 
     #[test]

@@ -231,7 +231,8 @@ mod tests {
     #[test]
     fn every_number_has_its_range() {
         let good = Definition::default();
-        assert!(good.check().is_ok() && !good.is_weak());
+        assert!(good.check().is_ok());
+        assert!(!good.is_weak());
         let bad = [
             Definition {
                 n: 0,

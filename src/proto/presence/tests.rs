@@ -174,17 +174,15 @@ fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
         },
         0
     ));
-    assert!(
-        !table.renew("a", &row(1, "w"), 0)
-            && !table.renew(
-                "a",
-                &Row {
-                    ttl_ms: 5000,
-                    ..mine.clone()
-                },
-                0
-            )
-    );
+    assert!(!table.renew("a", &row(1, "w"), 0));
+    assert!(!table.renew(
+        "a",
+        &Row {
+            ttl_ms: 5000,
+            ..mine.clone()
+        },
+        0
+    ));
     table.doubt_all();
     assert!(!table.renew("a", &mine, 0));
 }

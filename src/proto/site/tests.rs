@@ -83,7 +83,8 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
     state
         .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
         .unwrap();
-    assert!(state.sink(SITE).is_ok() && state.buckets.contains_key("b"));
+    assert!(state.sink(SITE).is_ok());
+    assert!(state.buckets.contains_key("b"));
     let before = state.clone();
     for (command, why) in [
         (
@@ -118,7 +119,8 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
         ),
     ] {
         let refused = state.apply(command).unwrap_err().to_string();
-        assert!(refused.contains(why) && state == before, "{refused}");
+        assert!(refused.contains(why), "{refused}");
+        assert!(state == before, "{refused}");
     }
     state
         .apply(link(2, terms(&["a", "b"], Direction::Both), Kind::Lww))
@@ -128,13 +130,13 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
     state
         .apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww))
         .unwrap();
+    assert!(state.sink(SITE).is_err());
     assert!(
-        state.sink(SITE).is_err()
-            && state
-                .apply(Command::RemoveBucket {
-                    name: "b".to_owned()
-                })
-                .is_err()
+        state
+            .apply(Command::RemoveBucket {
+                name: "b".to_owned()
+            })
+            .is_err()
     );
 }
 
@@ -286,14 +288,15 @@ fn only_new_versions_are_logged_and_none_goes_back() {
             .into_iter()
             .map(|change| ("a".to_owned(), change)),
     );
+    assert!(wanted.len() == 1);
     assert!(
-        wanted.len() == 1
-            && wanted[0]
-                .dots
-                .iter()
-                .all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
+        wanted[0]
+            .dots
+            .iter()
+            .all(|dot| received.context.covers(*dot) && !held.context.covers(*dot))
     );
-    assert!(exchange::is_sound(&held, Kind::Siblings) && !exchange::is_sound(&held, Kind::Lww));
+    assert!(exchange::is_sound(&held, Kind::Siblings));
+    assert!(!exchange::is_sound(&held, Kind::Lww));
     assert!(!exchange::is_sound(&object(&[1], &[2]), Kind::Lww));
 }
 

@@ -246,17 +246,16 @@ fn the_secret_stays_with_its_origin() {
         assert_eq!(source(&state).secret.is_some(), is_kept, "{fields}");
     }
     let words = put("s", json!({ "secret": "word" })).describe();
-    assert!(!words.contains("word") && !words.contains("k=1"), "{words}");
+    assert!(!words.contains("word"), "{words}");
+    assert!(!words.contains("k=1"), "{words}");
 }
 
 #[test]
 fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
     let mut state = with_source();
     run(&mut state, 10, None, imported(1));
-    assert!(
-        source(&state).imported(2, BucketId(7)).is_some()
-            && source(&state).imported(2, BucketId(8)).is_none()
-    );
+    assert!(source(&state).imported(2, BucketId(7)).is_some());
+    assert!(source(&state).imported(2, BucketId(8)).is_none());
     run(
         &mut state,
         20,
@@ -313,7 +312,8 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
     );
     assert_eq!(failure(&state, 3), Some(ImportFailure::Empty));
     let fence = begin(&mut state, 20);
-    assert!(apply(&mut state, approve(3)).is_err() && apply(&mut state, approve(2)).is_ok());
+    assert!(apply(&mut state, approve(3)).is_err());
+    assert!(apply(&mut state, approve(2)).is_ok());
     apply(
         &mut state,
         report(fence, 20, Some(ImportFailure::Empty), held()),

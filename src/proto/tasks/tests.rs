@@ -369,11 +369,14 @@ fn a_name_belongs_to_one_life_until_it_is_silent_also_after_an_election() {
         )
     };
     let mut site = Site::new(json!({ "always": true }));
-    assert!(beat(&mut site, 1, true) && !beat(&mut site, 2, true));
+    assert!(beat(&mut site, 1, true));
+    assert!(!beat(&mut site, 2, true));
     site.scheduler = Scheduler::new(Leader { term: 2, node: 2 }, On::One, &site.tasks);
-    assert!(!beat(&mut site, 2, true) && beat(&mut site, 1, false));
+    assert!(!beat(&mut site, 2, true));
+    assert!(beat(&mut site, 1, false));
     site.wait(10);
-    assert!(beat(&mut site, 2, true) && !beat(&mut site, 1, false));
+    assert!(beat(&mut site, 2, true));
+    assert!(!beat(&mut site, 1, false));
 }
 
 #[test]
@@ -560,7 +563,8 @@ fn a_task_that_should_always_run_fails_until_a_program_runs_it_again() {
     site.take("a").unwrap();
     // Its program dies without a word.
     site.wait(12);
-    assert!(site.task().current().is_none() && failure(&site).is_none());
+    assert!(site.task().current().is_none());
+    assert!(failure(&site).is_none());
     for seconds in [31, 3600] {
         site.wait(seconds);
         assert_eq!(

@@ -244,7 +244,8 @@ mod tests {
                 Some(Next::Event(seen, event))
             );
         }
-        assert!(audience.bytes <= BYTES_MAX && !audience.is_watched(b"other"));
+        assert!(audience.bytes <= BYTES_MAX);
+        assert!(!audience.is_watched(b"other"));
         assert_eq!(
             audience.next(b"busy/", Some(start)),
             Some(Next::Reset(seen))
@@ -268,10 +269,8 @@ mod tests {
             audience.join(&number.to_be_bytes());
             audience.leave(&number.to_be_bytes(), 0);
         }
-        assert!(
-            audience.is_watched(&0_usize.to_be_bytes())
-                && !audience.is_watched(&super::LINGERING_MAX.to_be_bytes())
-        );
+        assert!(audience.is_watched(&0_usize.to_be_bytes()));
+        assert!(!audience.is_watched(&super::LINGERING_MAX.to_be_bytes()));
         audience.tick(super::LINGER_MS);
         assert_eq!(audience.lingering, 0);
     }

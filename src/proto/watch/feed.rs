@@ -158,7 +158,8 @@ mod tests {
         let key = |len| Blob(vec![b'k'; len].into());
         let me = NodeId(1);
         let (_, start, has_gap) = feed.poll(me, None, 0);
-        assert!(has_gap && feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
+        assert!(has_gap);
+        assert!(feed.poll(NodeId(2), Some(Cursor { feed: 8, ..start }), 0).2);
         feed.push(key(1));
         // An answer may be lost, so the same poll gives the same keys.
         let (keys, next, has_gap) = feed.poll(me, Some(start), 1);
@@ -167,7 +168,9 @@ mod tests {
             ((keys, next, false), false)
         );
         (0..BYTES_MAX / 1000).for_each(|_| feed.push(key(1000)));
-        assert!(feed.bytes <= BYTES_MAX && feed.poll(me, Some(next), 3).2);
-        assert!(!feed.is_polled(POLLER_LEASE_MS + 3) && feed.bytes == 0);
+        assert!(feed.bytes <= BYTES_MAX);
+        assert!(feed.poll(me, Some(next), 3).2);
+        assert!(!feed.is_polled(POLLER_LEASE_MS + 3));
+        assert!(feed.bytes == 0);
     }
 }

@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn retries_get_the_same_key_and_a_uuid_of_version_7_keeps_its_time() {
         let timed = name_of_retries(EXAMPLE.to_uppercase().as_bytes(), b"ann");
-        assert!(timed.starts_with(EXAMPLE) && timed.len() == NAME_BYTES_MAX);
+        assert!(timed.starts_with(EXAMPLE));
+        assert!(timed.len() == NAME_BYTES_MAX);
         assert_ne!(timed, name_of_retries(EXAMPLE.as_bytes(), b"bob"));
         // These keys are stored, and a retry may reach a newer release.
         assert_eq!(

@@ -698,9 +698,8 @@ mod tests {
         for (owner, most) in [(Owner::device("meters", "a"), 64), (Owner::Token(1), 700)] {
             let mut held: Vec<_> = std::iter::from_fn(|| wait(owner)).collect();
             assert_eq!(held.len(), most);
-            assert!(
-                wait(Owner::device("meters", "b")).is_some() && wait(Owner::Token(2)).is_some()
-            );
+            assert!(wait(Owner::device("meters", "b")).is_some());
+            assert!(wait(Owner::Token(2)).is_some());
             held.pop();
             assert!(wait(owner).is_some());
         }

@@ -306,7 +306,8 @@ mod tests {
 
         let hints = open();
         let mut missing: BTreeSet<_> = (0..5000).map(key).collect();
-        assert!(hints.is_pending(ABSENT, &key(0)) && !hints.is_pending(NodeId(3), &key(0)));
+        assert!(hints.is_pending(ABSENT, &key(0)));
+        assert!(!hints.is_pending(NodeId(3), &key(0)));
         while let Some(count) = hints.load(ABSENT) {
             let accepts =
                 |hint: &IndexKey| (*hint != key(0) || missing.len() == 1) && missing.remove(hint);
@@ -320,7 +321,9 @@ mod tests {
             );
         }
 
-        assert!(missing.is_empty() && hints.nodes().is_empty() && open().nodes().is_empty());
+        assert!(missing.is_empty());
+        assert!(hints.nodes().is_empty());
+        assert!(open().nodes().is_empty());
     }
 
     #[test]

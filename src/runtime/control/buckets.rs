@@ -173,7 +173,8 @@ mod tests {
             },
         );
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
-        assert!(one.check().is_ok() && five.check().is_ok());
+        assert!(one.check().is_ok());
+        assert!(five.check().is_ok());
     }
 
     #[test]

@@ -114,7 +114,8 @@ mod tests {
         };
         for via in [Via::Token, Via::Session] {
             let without = |need| is_exempt(&by(via), need);
-            assert!(!without(Need::Operate) && !without(Need::Admin));
+            assert!(!without(Need::Operate));
+            assert!(!without(Need::Admin));
             for need in [
                 Need::ReadValues,
                 Need::WriteValues,

@@ -192,6 +192,7 @@ mod tests {
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
         let before = Failures::begin("abort@2 exit1-always@2", NodeId(2));
-        assert!(before.seen.contains(&Failure::Abort) && !before.seen.contains(&Failure::Loop));
+        assert!(before.seen.contains(&Failure::Abort));
+        assert!(!before.seen.contains(&Failure::Loop));
     }
 }

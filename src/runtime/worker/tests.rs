@@ -81,10 +81,8 @@ async fn what_blocks_is_named_measured_and_its_panic_is_an_error() {
     );
     let stats_of = stats_of("test-blocking");
     assert_eq!((stats_of.turns, stats_of.failed), (2, 1));
-    assert!(
-        stats_of.busy <= begun.elapsed()
-            && stats_of.longest <= stats_of.busy + std::time::Duration::from_micros(1)
-    );
+    assert!(stats_of.busy <= begun.elapsed());
+    assert!(stats_of.longest <= stats_of.busy + std::time::Duration::from_micros(1));
 }
 
 #[tokio::test]

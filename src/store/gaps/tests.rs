@@ -57,7 +57,8 @@ fn the_ranges_of_an_older_release_stay_lost() {
     .unwrap();
 
     let gaps = Gaps::open(dir.path()).unwrap();
-    assert!(gaps.contains(b"\x07\0\0\0\x01aa") && !gaps.contains(b"\x07\0\0\0\x01b"));
+    assert!(gaps.contains(b"\x07\0\0\0\x01aa"));
+    assert!(!gaps.contains(b"\x07\0\0\0\x01b"));
     assert!(
         gaps.unverified().is_empty(),
         "its summaries were built from what is left"

@@ -255,7 +255,8 @@ mod tests {
                 .for_each(|(from, to)| fs::rename(dir.join(from), dir.join(to)).unwrap());
             drop(settled(dir).unwrap());
 
-            assert!(!dir.join(NEW_FILE).exists() && find(dir, new).unwrap() == Some(pem));
+            assert!(!dir.join(NEW_FILE).exists());
+            assert!(find(dir, new).unwrap() == Some(pem));
             let files = peer::read(dir, &who).unwrap();
             let [own, authority] = [&files.certificate, &files.authority]
                 .map(|it| CertificateDer::from_pem_slice(it.as_bytes()).unwrap());
@@ -264,10 +265,10 @@ mod tests {
                 certificate::read(&authority).unwrap().issuer
             );
             assert_eq!(certificate::of_node(&own).unwrap().key, pin);
-            assert!(files.authority.ends_with(&old) && take_step(dir, new, Step::Finish).unwrap());
-            assert!(
-                other(dir).unwrap().is_none() && is_or_was(dir, sha256(&old).unwrap()).unwrap()
-            );
+            assert!(files.authority.ends_with(&old));
+            assert!(take_step(dir, new, Step::Finish).unwrap());
+            assert!(other(dir).unwrap().is_none());
+            assert!(is_or_was(dir, sha256(&old).unwrap()).unwrap());
         }
     }
 }

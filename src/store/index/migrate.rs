@@ -80,6 +80,7 @@ mod tests {
                 b"v"
             );
         }
-        assert!(has_current_settings(&open().0.config) && !dir.path().join(TEMPLATE_DIR).exists());
+        assert!(has_current_settings(&open().0.config));
+        assert!(!dir.path().join(TEMPLATE_DIR).exists());
     }
 }

@@ -99,7 +99,8 @@ mod tests {
     fn a_repeated_message_is_logged_once_a_minute() {
         let logger = EngineLogger::new();
         let began = time::mono();
-        assert!(logger.admit("block 1", began) && logger.admit("block 2", began));
+        assert!(logger.admit("block 1", began));
+        assert!(logger.admit("block 2", began));
         assert!(!logger.admit("block 1", began + REPEAT_AFTER / 2));
         assert!(logger.admit("block 1", began + REPEAT_AFTER));
     }

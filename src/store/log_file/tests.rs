@@ -165,8 +165,9 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
         .reader()
         .page(ReadFrom::From(0), &PageQuery::default(), &Everything)
         .unwrap();
+    assert!(page.missed, "{}", page.lines[0].mark.stamp);
     assert!(
-        page.missed && page.lines[0].mark.stamp > 100,
+        page.lines[0].mark.stamp > 100,
         "{}",
         page.lines[0].mark.stamp
     );
@@ -272,10 +273,8 @@ fn an_index_that_is_missing_or_damaged_is_made_anew() {
         .reader();
     for (base, before) in bases.iter().zip(before) {
         let now = fs::read(index(*base)).unwrap();
-        assert!(
-            !now.is_empty() && now.len().abs_diff(before.len()) <= 64,
-            "{base}"
-        );
+        assert!(!now.is_empty(), "{base}");
+        assert!(now.len().abs_diff(before.len()) <= 64, "{base}");
     }
     assert_eq!(all(&reader, &want, true), errors);
 }
@@ -333,7 +332,8 @@ fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
     let page = reader
         .page(ReadFrom::Before(u64::MAX), &late, &Never)
         .unwrap();
-    assert!(!page.ended && page.lines.is_empty());
+    assert!(!page.ended);
+    assert!(page.lines.is_empty());
     let far = PageQuery {
         deadline: Some(time::mono() + Duration::from_secs(60)),
         ..PageQuery::default()
@@ -341,5 +341,6 @@ fn a_search_ends_at_its_deadline_and_goes_on_from_there() {
     let page = reader
         .page(ReadFrom::Before(page.next), &far, &Never)
         .unwrap();
-    assert!(page.ended && page.reached == 1, "{}", page.reached);
+    assert!(page.ended, "{}", page.reached);
+    assert!(page.reached == 1, "{}", page.reached);
 }

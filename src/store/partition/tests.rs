@@ -256,7 +256,8 @@ fn a_place_holds_what_is_durable_there_and_the_newest() {
     let store = rig.open(MemoryIndex::default(), true);
     put(&store, "k", "old").durable_blocking().unwrap();
     let old = store.read(&place("k")).unwrap().unwrap().fingerprint();
-    assert!(store.holds(&place("k"), old) && !store.holds(&place("other"), old));
+    assert!(store.holds(&place("k"), old));
+    assert!(!store.holds(&place("other"), old));
     rig.gate.set(true);
     let pending = put(&store, "k", "new");
     let new = store.newest(&place("k")).unwrap().unwrap().fingerprint();
@@ -462,7 +463,8 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
         .build()
         .unwrap();
     runtime.block_on(store.renew()).unwrap();
-    assert!(store.actor() != is_actor_blocked && !store.is_actor_blocked());
+    assert!(store.actor() != is_actor_blocked);
+    assert!(!store.is_actor_blocked());
     put(&store, "a", "second").durable_blocking().unwrap();
     store.close();
 }
@@ -496,11 +498,10 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
         "never silently a part"
     );
     let met = store.damage().summary();
+    assert!(met.times >= 2, "somebody is told");
     assert!(
-        met.times >= 2
-            && met
-                .last
-                .is_some_and(|(partition, _)| partition == key.partition()),
+        met.last
+            .is_some_and(|(partition, _)| partition == key.partition()),
         "somebody is told"
     );
     store.close();

@@ -370,10 +370,8 @@ fn a_deleted_table_costs_its_own_keys_and_their_older_values_come_back_only_on_r
 
     for _start in 0..2 {
         let corrupt = site.run(|site, store| site.corrupt_keys(store));
-        assert!(
-            corrupt.is_superset(&in_table) && corrupt.len() < 110,
-            "{corrupt:?}"
-        );
+        assert!(corrupt.is_superset(&in_table), "{corrupt:?}");
+        assert!(corrupt.len() < 110, "{corrupt:?}");
     }
 
     let lost = LostKeys::find(&site.path("journal"), &site.path("index"), OWNER).unwrap();
@@ -518,12 +516,14 @@ fn a_merge_that_meets_a_damaged_table_waits_for_the_salvage_while_writes_go_on()
 
         assert!(store.read(&key(300)).is_err());
         (0..25).for_each(|_| flush(site));
-        assert!(store.are_merges_suspended() && store.progress().failure().is_none());
+        assert!(store.are_merges_suspended());
+        assert!(store.progress().failure().is_none());
 
         salvage(store);
         wait_until("a merge", || site.tables().len() < 5);
         let corrupt = site.corrupt_keys(store);
-        assert!(corrupt.contains(&300) && corrupt.len() < 25, "{corrupt:?}");
+        assert!(corrupt.contains(&300), "{corrupt:?}");
+        assert!(corrupt.len() < 25, "{corrupt:?}");
     });
 }
 
@@ -537,7 +537,8 @@ fn a_cut_before_the_checkpoint_loses_nothing_and_puts_no_older_value_back() {
     cut(&site.segment(), offset_of(&site.segment(), "\"0/2|") as u64);
 
     let repair = site.repair_journal();
-    assert!(repair.lost_writes.is_empty() && repair.lost_keys.is_empty());
+    assert!(repair.lost_writes.is_empty());
+    assert!(repair.lost_keys.is_empty());
     for _start in 0..2 {
         site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
     }

@@ -182,10 +182,11 @@ fn a_bad_row_costs_itself_and_its_line_is_right() {
     let long = format!("a,b\n1,{}\n2,x\n", "y".repeat(3 << 20));
     let read = csv(long.as_bytes()).unwrap();
     assert!(
-        read[0].starts_with("2 1: the row has more than 2 MiB") && read[1].starts_with("3 2="),
+        read[0].starts_with("2 1: the row has more than 2 MiB"),
         "{}",
         read.len()
     );
+    assert!(read[1].starts_with("3 2="), "{}", read.len());
 }
 
 #[test]
@@ -236,14 +237,11 @@ fn json_is_read_in_every_layout() {
     assert_eq!(read(pretty.as_bytes(), &keyed).unwrap().len(), 2);
     let broken = "{\"id\":1\n{\"id\":2}\nx\n{\"id\":3}\n";
     let read = read(broken.as_bytes(), &keyed).unwrap();
-    assert!(
-        read[0].starts_with("1 ") && read[0].contains("not JSON") && read[1] == "2 2={\"id\":2}",
-        "{read:?}"
-    );
-    assert!(
-        read[2].contains("not JSON") && read[3] == "4 3={\"id\":3}",
-        "{read:?}"
-    );
+    assert!(read[0].starts_with("1 "), "{read:?}");
+    assert!(read[0].contains("not JSON"), "{read:?}");
+    assert!(read[1] == "2 2={\"id\":2}", "{read:?}");
+    assert!(read[2].contains("not JSON"), "{read:?}");
+    assert!(read[3] == "4 3={\"id\":3}", "{read:?}");
 }
 
 #[test]

@@ -94,7 +94,9 @@ async fn every_change_says_who_made_it_and_from_where() {
         }
     }
     let text = serde_json::to_string(&told).unwrap() + &log;
-    assert!(!text.contains("tall ships") && !text.contains("argon2") && !text.contains("rf_"));
+    assert!(!text.contains("tall ships"));
+    assert!(!text.contains("argon2"));
+    assert!(!text.contains("rf_"));
 
     node.kill();
     let node = start(&dir).await;
@@ -266,8 +268,9 @@ async fn the_command_line_checks_the_chain_and_follows_it() {
     .unwrap();
     let words = ["audit", "--url", &url, "--token-file", "token"];
     let whole = ringfort_in(dir.path(), &words);
+    assert!(whole.code == 0, "{whole:?}");
     assert!(
-        whole.code == 0 && whole.out.contains("makes token `ops` for admin"),
+        whole.out.contains("makes token `ops` for admin"),
         "{whole:?}"
     );
     let as_json = ringfort_in(dir.path(), &[&words[..], &["--json"]].concat()).json();
@@ -404,7 +407,12 @@ async fn a_flood_of_other_changes_leaves_those_of_users_and_says_what_it_pushed_
     )
     .await;
     assert!(
-        page.text().contains("No entry was changed") && !page.text().contains("not kept any more"),
+        page.text().contains("No entry was changed"),
+        "{}",
+        page.text()
+    );
+    assert!(
+        !page.text().contains("not kept any more"),
         "{}",
         page.text()
     );
@@ -422,7 +430,8 @@ async fn a_flood_of_other_changes_leaves_those_of_users_and_says_what_it_pushed_
             dir.path(),
             &[&["audit", "--url", &url, "--token-file", "token"], more].concat(),
         );
-        assert!(whole.code == 0 && whole.err.contains("holds"), "{whole:?}");
+        assert!(whole.code == 0, "{whole:?}");
+        assert!(whole.err.contains("holds"), "{whole:?}");
     }
 }
 
@@ -492,14 +501,16 @@ async fn a_chain_that_was_tampered_with_is_noticed_by_whoever_reads_it() {
         (&["--access"], "2 are not kept any more\n"),
     ] {
         let honest = asked(shortened.clone(), more).await;
-        assert!(honest.code == 0 && honest.err.contains(says), "{honest:?}");
+        assert!(honest.code == 0, "{honest:?}");
+        assert!(honest.err.contains(says), "{honest:?}");
     }
     for (number, lie) in lies.iter().enumerate() {
         let mut page = page.clone();
         lie(&mut page);
         let noticed = asked(page, &[]).await;
+        assert!(noticed.code == 3, "lie {number}: {noticed:?}");
         assert!(
-            noticed.code == 3 && noticed.err.contains("does not follow"),
+            noticed.err.contains("does not follow"),
             "lie {number}: {noticed:?}"
         );
     }

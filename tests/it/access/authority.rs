@@ -395,16 +395,12 @@ async fn the_authority_is_replaced_under_load_with_a_kill_in_each_step() {
             step_under_load(&mut site, (step, (round + nth) % 3), devices, &written).await;
         }
         let new = site.good(2, "ca").await.out;
-        assert!(
-            !new.contains(&old)
-                && site.good(0, "invite ls --json").await.json()["invites"] == json!([])
-        );
+        assert!(!new.contains(&old));
+        assert!(site.good(0, "invite ls --json").await.json()["invites"] == json!([]));
         let old_key = fs::read(copy.join("ca.key")).unwrap();
         for at in 0..3 {
-            assert!(
-                site.device(at, None, &old).open().await.is_err()
-                    && site.device(at, None, &new).open().await.is_ok()
-            );
+            assert!(site.device(at, None, &old).open().await.is_err());
+            assert!(site.device(at, None, &new).open().await.is_ok());
             let mut files = fs::read_dir(site.nodes[at].data.join("identity")).unwrap();
             assert!(
                 !files
@@ -604,8 +600,9 @@ async fn a_removed_voter_is_out_without_a_successor_and_cannot_recover_after_a_s
     site.good(0, "ca prepare").await;
     site.good(0, "ca switch").await;
     let recovery = site.run(2, "recover control").await;
+    assert!(recovery.code != 0, "{recovery:?}");
     assert!(
-        recovery.code != 0 && format!("{recovery:?}").contains("has missed a replacement"),
+        format!("{recovery:?}").contains("has missed a replacement"),
         "{recovery:?}"
     );
 }

@@ -148,10 +148,8 @@ async fn a_limited_token_reaches_its_part_of_the_data_and_nothing_else() {
     )
     .await;
     let exported = exported.text();
-    assert!(
-        exported.contains("site-7/a") && !exported.contains("site-70/a"),
-        "{exported}"
-    );
+    assert!(exported.contains("site-7/a"), "{exported}");
+    assert!(!exported.contains("site-70/a"), "{exported}");
 
     assert_batch_is_limited(&node, &device).await;
 }
@@ -208,18 +206,16 @@ async fn a_refusal_says_what_is_needed_and_what_the_caller_has() {
     ] {
         let wish = json!({ "name": "bad", "scopes": ["data"], "only": only }).to_string();
         let refused = call(&node.owner(), "POST", "/v1/tokens", &[], wish).await;
-        assert!(
-            refused.status == 422 && refused.text().contains(says),
-            "{refused:?}"
-        );
+        assert!(refused.status == 422, "{refused:?}");
+        assert!(refused.text().contains(says), "{refused:?}");
     }
     let wish = json!({ "name": "bad", "scopes": ["data", "support"], "only": ["a"] }).to_string();
     let refused = call(&node.owner(), "POST", "/v1/tokens", &[], wish).await;
+    assert!(refused.status == 422, "{refused:?}");
     assert!(
-        refused.status == 422
-            && refused
-                .text()
-                .contains("the scope support opens more than data"),
+        refused
+            .text()
+            .contains("the scope support opens more than data"),
         "{refused:?}"
     );
 }

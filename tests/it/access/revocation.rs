@@ -83,10 +83,8 @@ async fn a_refused_write_shows_values_only_to_a_caller_who_may_read() {
         (409, call(&writer, "PUT", path, &beside, "x").await),
     ] {
         assert_eq!(reply.status, status, "{reply:?}");
-        assert!(
-            !reply.text().contains(value) && !reply.text().contains(&encoded),
-            "{reply:?}"
-        );
+        assert!(!reply.text().contains(value), "{reply:?}");
+        assert!(!reply.text().contains(&encoded), "{reply:?}");
     }
 }
 
@@ -193,7 +191,8 @@ async fn streams_end_with_their_token_although_its_name_is_reused() {
     let mut streams = Vec::new();
     for path in ["/v1/logs?follow=true", "/v1/events"] {
         let mut stream = send(&app, Method::GET, path, &[], "").await;
-        assert!(stream.head.status == 200 && stream.piece().await.unwrap().is_some());
+        assert!(stream.head.status == 200);
+        assert!(stream.piece().await.unwrap().is_some());
         streams.push(stream);
     }
     rotate(&node).await;

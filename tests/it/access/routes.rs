@@ -453,10 +453,8 @@ impl House {
                 scope.name(),
                 got.text
             );
-            assert!(
-                !got.text.contains("no_such_path") && got.status != 405,
-                "{named}"
-            );
+            assert!(!got.text.contains("no_such_path"), "{named}");
+            assert!(got.status != 405, "{named}");
             // What is open to all is not opened by a token, but asks a change for its origin.
             assert!(
                 (row.is_open() && row.is_change()) || ![401, 403].contains(&got.status),

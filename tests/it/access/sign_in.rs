@@ -99,7 +99,8 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     let a = sign_in(node, "ann").await;
     let b = sign_in(node, "ann").await;
     assert_ne!(a.secret, b.secret);
-    assert!(a.secret.reveal().len() == 43 && !format!("{a:?}").contains(a.secret.reveal()));
+    assert!(a.secret.reveal().len() == 43);
+    assert!(!format!("{a:?}").contains(a.secret.reveal()));
     let caller = node
         .access
         .caller_of_session(a.secret.reveal(), from("10.1.1.9"))
@@ -111,7 +112,8 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
     assert!(!caller.may(Need::Owner));
 
     node.access.sign_out(&caller).await.unwrap();
-    assert!(!is_in(node, &a) && is_in(node, &b));
+    assert!(!is_in(node, &a));
+    assert!(is_in(node, &b));
     node.access.sign_out(&caller).await.unwrap();
 
     // What a user may do is looked up at each request.
@@ -123,7 +125,8 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
         .access
         .caller_of_session(b.secret.reveal(), None)
         .unwrap();
-    assert!(!caller.may(Need::Admin) && caller.may(Need::Data));
+    assert!(!caller.may(Need::Admin));
+    assert!(caller.may(Need::Data));
 
     let other = sign_in(node, "bob").await;
     node.access
@@ -152,10 +155,10 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
 
     let opened = open_in_process(dir.path()).await;
     let node = &opened.node;
-    assert!(
-        is_in(node, &again) && is_in(node, &other) && !is_in(node, &a) && !is_in(node, &b),
-        "also after a restart"
-    );
+    assert!(is_in(node, &again), "also after a restart");
+    assert!(is_in(node, &other), "also after a restart");
+    assert!(!is_in(node, &a), "also after a restart");
+    assert!(!is_in(node, &b), "also after a restart");
     node.access
         .remove_user(&Caller::local(), "bob")
         .await
@@ -167,10 +170,8 @@ async fn a_session_is_new_at_every_sign_in_and_ends_when_it_should() {
             file.windows(text.len())
                 .any(|piece| piece == text.as_bytes())
         };
-        assert!(
-            !holds(again.secret.reveal()) && !holds(PASSWORD),
-            "a secret is on the disk"
-        );
+        assert!(!holds(again.secret.reveal()), "a secret is on the disk");
+        assert!(!holds(PASSWORD), "a secret is on the disk");
     }
     close(opened).await;
 }
@@ -202,15 +203,15 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         change(&Caller::local(), PASSWORD, "another fine morning").await,
         Err(SignInError::Node(_))
     );
-    assert!(
-        is_in(node, &here) && is_in(node, &elsewhere),
-        "nothing was changed"
-    );
+    assert!(is_in(node, &here), "nothing was changed");
+    assert!(is_in(node, &elsewhere), "nothing was changed");
     let made = node.access.users()[0].made.clone();
     let now = change(&caller, PASSWORD, "another fine morning")
         .await
         .unwrap();
-    assert!(is_in(node, &now) && !is_in(node, &here) && !is_in(node, &elsewhere));
+    assert!(is_in(node, &now));
+    assert!(!is_in(node, &here));
+    assert!(!is_in(node, &elsewhere));
     assert_eq!(
         (
             &node.access.users()[0].made,
@@ -252,10 +253,8 @@ async fn who_is_signed_in_changes_the_password_by_knowing_the_old_one() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(
-        refused.contains("have no password") && refused.ends_with("nothing was changed"),
-        "{refused}"
-    );
+    assert!(refused.contains("have no password"), "{refused}");
+    assert!(refused.ends_with("nothing was changed"), "{refused}");
     close(opened).await;
 }
 
@@ -342,7 +341,8 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
         .access
         .claim(&code, "ann", secret("password1"), from("10.1.1.1"))
         .await;
-    assert!(matches!(weak, Err(SignInError::Node(_))) && node.access.is_unclaimed());
+    assert!(matches!(weak, Err(SignInError::Node(_))));
+    assert!(node.access.is_unclaimed());
 
     let mut visitors = Vec::new();
     for visitor in 0..8 {
@@ -365,12 +365,14 @@ async fn of_many_who_claim_at_once_one_becomes_the_first_user() {
         winners.extend(visitor.await.unwrap().ok());
     }
     assert_eq!((winners.len(), node.access.users().len()), (1, 1));
-    assert!(is_in(node, &winners[0]) && node.access.users()[0].name == winners[0].user);
+    assert!(is_in(node, &winners[0]));
+    assert!(node.access.users()[0].name == winners[0].user);
     let caller = node
         .access
         .caller_of_session(winners[0].secret.reveal(), None)
         .unwrap();
-    assert!(caller.may(Need::Admin) && !node.access.is_unclaimed());
+    assert!(caller.may(Need::Admin));
+    assert!(!node.access.is_unclaimed());
     assert!(node.access.claim_code().unwrap().is_none());
     // Also not when the first user is gone again.
     node.access
@@ -467,7 +469,8 @@ async fn a_link_signs_in_once_as_its_user_until_it_ends() {
         .use_link(link.code.reveal(), from("10.1.1.2"))
         .await
         .unwrap();
-    assert!(is_in(node, &session) && session.user == "dev");
+    assert!(is_in(node, &session));
+    assert!(session.user == "dev");
     let again = node
         .access
         .use_link(link.code.reveal(), from("10.1.1.2"))
@@ -532,7 +535,11 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         }
     }
     assert!(
-        (20..=30).contains(&wrong) && wrong + too_many == 1000,
+        (20..=30).contains(&wrong),
+        "{wrong} looked at, {too_many} not"
+    );
+    assert!(
+        wrong + too_many == 1000,
         "{wrong} looked at, {too_many} not"
     );
     eventually("a further guess is looked at", async || {
@@ -581,11 +588,11 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
         "{told:?}"
     );
     assert!(told.contains(&"signs in with a password"));
+    assert!(told.len() < 20, "{told:?}");
     assert!(
-        told.len() < 20
-            && !told
-                .iter()
-                .any(|what| what.contains("user1") || what.contains("wrong")),
+        !told
+            .iter()
+            .any(|what| what.contains("user1") || what.contains("wrong")),
         "{told:?}"
     );
     assert_eq!(state.audit.verify(), Ok(()));
@@ -649,10 +656,9 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
         .lines()
         .find(|line| line.contains("open the page and enter the code"))
         .unwrap();
-    assert!(
-        code.code == 0 && told.contains(code.out.trim()) && told.contains(&server.url().await),
-        "{code:?} {told}"
-    );
+    assert!(code.code == 0, "{code:?} {told}");
+    assert!(told.contains(code.out.trim()), "{code:?} {told}");
+    assert!(told.contains(&server.url().await), "{code:?} {told}");
     // Only its owner: a token that may do everything does not open it.
     let admin = server.client("ops", &["admin"]).await;
     assert_eq!(
@@ -671,10 +677,8 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
         .unwrap();
     assert!(add.wait().unwrap().success());
     let closed = ended(owner(&["claim-code"]));
-    assert!(
-        closed.code == 66 && closed.err.contains("has a user already"),
-        "{closed:?}"
-    );
+    assert!(closed.code == 66, "{closed:?}");
+    assert!(closed.err.contains("has a user already"), "{closed:?}");
     assert_eq!(
         ended(owner(&["claim-code", "--json"])).json()["code"],
         serde_json::Value::Null
@@ -682,10 +686,8 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
 
     let link = ended(owner(&["user", "link", "ann", "--ttl", "1h"]));
     let path = link.out.trim().strip_prefix(&server.url().await).unwrap();
-    assert!(
-        path.starts_with("/sign-in/link/") && link.err.contains("once"),
-        "{link:?}"
-    );
+    assert!(path.starts_with("/sign-in/link/"), "{link:?}");
+    assert!(link.err.contains("once"), "{link:?}");
     assert_eq!(ended(owner(&["user", "link", "nobody"])).code, 66);
     assert_eq!(
         ended(owner(&["user", "link", "ann", "--ttl", "25h"])).code,

@@ -60,10 +60,8 @@ fn good(ended: Ended) -> Ended {
 }
 
 fn fails(ended: &Ended, code: i32, says: &str) {
-    assert!(
-        ended.code == code && ended.err.contains(says),
-        "{code}, {says}: {ended:?}"
-    );
+    assert!(ended.code == code, "{code}, {says}: {ended:?}");
+    assert!(ended.err.contains(says), "{code}, {says}: {ended:?}");
 }
 
 /// What the owner's commands print for people elsewhere leads to the node, and a machine that it
@@ -82,13 +80,14 @@ fn prints_addresses_that_can_be_opened(owner: impl Fn(&[&str]) -> Ended) {
     );
     let invite = owner(&["invite"]);
     assert!(
-        invite.out.starts_with("./ringfort install --join ") && invite.err.contains("TCP 7480"),
+        invite.out.starts_with("./ringfort install --join "),
         "{invite:?}"
     );
+    assert!(invite.err.contains("TCP 7480"), "{invite:?}");
     let members = owner(&["members"]);
+    assert!(!members.err.contains("cannot reach"), "{members:?}");
     assert!(
-        !members.err.contains("cannot reach")
-            && !owner(&["status"]).out.contains("this machine only"),
+        !owner(&["status"]).out.contains("this machine only"),
         "{members:?}"
     );
 }
@@ -546,10 +545,8 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
 
     // Nothing new is nothing changed.
     let told = good(customer.reload());
-    assert!(
-        told.err.contains("no value changed") && !told.err.contains("certificate"),
-        "{told:?}"
-    );
+    assert!(told.err.contains("no value changed"), "{told:?}");
+    assert!(!told.err.contains("certificate"), "{told:?}");
 }
 
 #[tokio::test]
@@ -750,9 +747,10 @@ async fn a_certificate_that_cannot_be_read_for_a_while_is_an_alarm_for_that_whil
     let told = eventually("it is told", async || alarm().await?).await;
     let cause = told["cause"].as_str().unwrap();
     assert!(
-        cause.contains("the server certificate is not renewed") && cause.contains("server.pem"),
+        cause.contains("the server certificate is not renewed"),
         "{told:#}"
     );
+    assert!(cause.contains("server.pem"), "{told:#}");
     mode(0o600);
     eventually(
         "it is over, though nothing else is shown than before",
@@ -775,9 +773,9 @@ mod root {
         ];
         assert!(good(curl(&put)).out.contains("\"synced\":true"));
         let secure = good(curl(&["--cacert", "ca.pem", "-H", &token, "-i", &get]));
+        assert!(secure.out.contains("by curl"), "{secure:?}");
         assert!(
-            secure.out.contains("by curl")
-                && secure.out.contains("strict-transport-security: max-age="),
+            secure.out.contains("strict-transport-security: max-age="),
             "{secure:?}"
         );
         let version = "%{http_version}";
@@ -805,10 +803,8 @@ mod root {
             35
         );
         let plain = good(curl(&["-i", "http://10.9.8.7:7480/healthz"]));
-        assert!(
-            plain.out.starts_with("HTTP/1.1 400") && plain.out.contains("speaks HTTPS"),
-            "{plain:?}"
-        );
+        assert!(plain.out.starts_with("HTTP/1.1 400"), "{plain:?}");
+        assert!(plain.out.contains("speaks HTTPS"), "{plain:?}");
     }
 
     /// Needs root: it makes network and mount namespaces.
@@ -836,7 +832,12 @@ mod root {
         };
         let fingerprint = owner(&["ca", "--fingerprint"]).out.trim().to_owned();
         assert!(
-            fingerprint.starts_with("sha256:") && node.log().contains(&fingerprint),
+            fingerprint.starts_with("sha256:"),
+            "{fingerprint}\n{}",
+            node.log()
+        );
+        assert!(
+            node.log().contains(&fingerprint),
             "{fingerprint}\n{}",
             node.log()
         );
@@ -976,10 +977,8 @@ mod root {
         ];
         let refused = cli(&named);
         fails(&refused, 77, "is not made out for `127.0.0.3`");
-        assert!(
-            refused.err.contains("10.9.8.7") && refused.err.contains("`names`"),
-            "{refused:?}"
-        );
+        assert!(refused.err.contains("10.9.8.7"), "{refused:?}");
+        assert!(refused.err.contains("`names`"), "{refused:?}");
         let plain = [
             "--url",
             "http://10.9.8.7:7480",

@@ -33,10 +33,8 @@ fn a_certificate_or_key_that_is_not_what_it_should_be_is_refused_before_anything
 
     let refused = |says: &str| {
         let ended = check();
-        assert!(
-            ended.code == 78 && ended.err.contains(says),
-            "{says}: {ended:?}"
-        );
+        assert!(ended.code == 78, "{says}: {ended:?}");
+        assert!(ended.err.contains(says), "{says}: {ended:?}");
         ended
     };
     for (what, spoil) in [
@@ -123,10 +121,9 @@ fn assert_special_files_are_refused(here: &Path, refused: impl Fn(&str) -> Ended
         std::fs::write(here.join("r.toml"), config).unwrap();
         refused(says);
         let run = ringfort_in(here, &["run", "--config", "r.toml", "--data", "d"]);
-        assert!(
-            run.code == 78 && run.err.contains(says) && run.err.contains("nothing was started"),
-            "{run:?}"
-        );
+        assert!(run.code == 78, "{run:?}");
+        assert!(run.err.contains(says), "{run:?}");
+        assert!(run.err.contains("nothing was started"), "{run:?}");
     }
 }
 
@@ -139,10 +136,8 @@ fn assert_near_expiry_is_reported(here: &Path, check: impl Fn() -> Ended) {
     )
     .unwrap();
     let soon = check();
-    assert!(
-        soon.code == 4 && soon.err.contains("is valid until"),
-        "{soon:?}"
-    );
+    assert!(soon.code == 4, "{soon:?}");
+    assert!(soon.err.contains("is valid until"), "{soon:?}");
 }
 
 #[test]
@@ -167,12 +162,9 @@ fn a_key_may_come_as_a_credential_of_the_service_manager() {
     };
     assert_eq!(check(Some("credentials")).code, 0);
     let none = check(None);
-    assert!(
-        none.code == 78
-            && none.err.contains("r.toml:2")
-            && none.err.contains("LoadCredential=tls.key"),
-        "{none:?}"
-    );
+    assert!(none.code == 78, "{none:?}");
+    assert!(none.err.contains("r.toml:2"), "{none:?}");
+    assert!(none.err.contains("LoadCredential=tls.key"), "{none:?}");
     assert_eq!(check(Some("elsewhere")).code, 78);
 }
 
@@ -187,10 +179,8 @@ fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
             &["run", "--config", "r.toml", "--data", "never"],
         ] {
             let ended = ringfort_in(here, words);
-            assert!(
-                ended.code == 78 && ended.err.contains(says),
-                "{says}: {ended:?}"
-            );
+            assert!(ended.code == 78, "{says}: {ended:?}");
+            assert!(ended.err.contains(says), "{says}: {ended:?}");
             assert!(
                 ended.err.contains(&format!("r.toml:{place}")),
                 "{place}: {ended:?}"
@@ -204,23 +194,20 @@ fn a_wrong_configuration_is_refused_with_its_place_and_what_would_do() {
     let large = [b"# ".to_vec(), vec![b'x'; 1_000_000]].concat();
     std::fs::write(here.join("r.toml"), large).unwrap();
     let ended = ringfort_in(here, &["config", "check", "--config", "r.toml"]);
-    assert!(
-        ended.code == 78 && ended.err.contains("has more than"),
-        "{ended:?}"
-    );
+    assert!(ended.code == 78, "{ended:?}");
+    assert!(ended.err.contains("has more than"), "{ended:?}");
     for path in [".", "none.toml", "/dev/zero", "/proc/self/status"] {
         let ended = ringfort_in(here, &["config", "check", "--config", path]);
-        assert!(
-            ended.code == 78 && ended.err.contains("cannot be read"),
-            "{path}: {ended:?}"
-        );
+        assert!(ended.code == 78, "{path}: {ended:?}");
+        assert!(ended.err.contains("cannot be read"), "{path}: {ended:?}");
     }
     // Others could have it say anything.
     std::fs::write(here.join("r.toml"), "log = \"info\"\n").unwrap();
     chmod(&here.join("r.toml"), 0o666);
     let open = ringfort_in(here, &["config", "check", "--config", "r.toml"]);
+    assert!(open.code == 78, "{open:?}");
     assert!(
-        open.code == 78 && open.err.contains("can be changed by other users"),
+        open.err.contains("can be changed by other users"),
         "{open:?}"
     );
     // It may be linked, and others may read it: no secret is in it.
@@ -318,21 +305,21 @@ fn variables_that_are_no_text_are_an_error_where_they_are_ours_and_nothing_elsew
         with("SOMEBODY_ELSES", &show)
     );
     let ours = with("RINGFORT_NAME", &show);
+    assert!(ours.code == 78, "{ours:?}");
     assert!(
-        ours.code == 78 && ours.err.contains("RINGFORT_NAME: is not UTF-8 text"),
+        ours.err.contains("RINGFORT_NAME: is not UTF-8 text"),
         "{ours:?}"
     );
     let url = with("RINGFORT_URL", &["status"]);
+    assert!(url.code == 64, "{url:?}");
     assert!(
-        url.code == 64 && url.err.contains("RINGFORT_URL is not UTF-8 text"),
+        url.err.contains("RINGFORT_URL is not UTF-8 text"),
         "{url:?}"
     );
     // One nobody knows is worth a word.
     let odd = with("RINGFORT_LISTN", &["config", "check"]);
-    assert!(
-        odd.code == 4 && odd.err.contains("did you mean `listen`?"),
-        "{odd:?}"
-    );
+    assert!(odd.code == 4, "{odd:?}");
+    assert!(odd.err.contains("did you mean `listen`?"), "{odd:?}");
 }
 
 #[test]
@@ -359,10 +346,8 @@ fn a_secret_on_the_command_line_is_refused_and_not_repeated() {
     ] {
         let ended = ringfort_in(dir.path(), words);
         assert_eq!(ended.code, 64, "{words:?}: {ended:?}");
-        assert!(
-            !ended.err.contains(secret) && !ended.out.contains(secret),
-            "{words:?}: {ended:?}"
-        );
+        assert!(!ended.err.contains(secret), "{words:?}: {ended:?}");
+        assert!(!ended.out.contains(secret), "{words:?}: {ended:?}");
         assert!(
             ended.err.contains("nothing was sent"),
             "{words:?}: {ended:?}"
@@ -371,10 +356,8 @@ fn a_secret_on_the_command_line_is_refused_and_not_repeated() {
     let mut by_variable = command(dir.path(), &["status"]);
     by_variable.env("RINGFORT_URL", &with_user);
     let by_variable = ended(by_variable);
-    assert!(
-        by_variable.code == 64 && !by_variable.err.contains(secret),
-        "{by_variable:?}"
-    );
+    assert!(by_variable.code == 64, "{by_variable:?}");
+    assert!(!by_variable.err.contains(secret), "{by_variable:?}");
 }
 
 #[tokio::test]
@@ -394,10 +377,8 @@ async fn a_token_comes_from_a_file_a_credential_or_standard_input() {
     };
     for good in ["token", "-", "credential:token"] {
         let listed = list(good);
-        assert!(
-            listed.code == 0 && listed.err.is_empty(),
-            "{good}: {listed:?}"
-        );
+        assert!(listed.code == 0, "{good}: {listed:?}");
+        assert!(listed.err.is_empty(), "{good}: {listed:?}");
     }
     std::fs::write(here.join("empty"), "\n").unwrap();
     std::fs::write(here.join("binary"), b"\xff\xfe").unwrap();
@@ -436,10 +417,8 @@ async fn a_token_comes_from_a_file_a_credential_or_standard_input() {
     );
     chmod(&here.join("token"), 0o644);
     let open = list("token");
-    assert!(
-        open.code == 0 && open.err.contains("chmod 600 token"),
-        "{open:?}"
-    );
+    assert!(open.code == 0, "{open:?}");
+    assert!(open.err.contains("chmod 600 token"), "{open:?}");
 }
 
 #[tokio::test]
@@ -508,10 +487,8 @@ async fn the_nodes_own_certificate_is_renewed_when_it_ends_soon_and_made_anew_wh
     // Certificates have whole seconds, so the renewed one may end a moment before `now` and its
     // days.
     let days = (renewed["not_after_ms"].as_u64().unwrap() / 1000 + 1 - now.as_secs()) / 86_400;
-    assert!(
-        (395..=397).contains(&days) && renewed["names"] == first["names"],
-        "{renewed}"
-    );
+    assert!((395..=397).contains(&days), "{renewed}");
+    assert!(renewed["names"] == first["names"], "{renewed}");
     drop(node);
 
     for damaged in [
@@ -561,8 +538,9 @@ async fn a_node_that_cannot_issue_a_certificate_shows_the_one_it_has() {
     std::fs::write(&config, "names = \"b.example\"\n").unwrap();
     let node = Node::start_saying(&data, &[], &words).await;
     assert_eq!(certificate(&node).await, before);
+    assert!(node.log().contains("ca.key"), "{}", node.log());
     assert!(
-        node.log().contains("ca.key") && node.log().contains("the one of before is shown"),
+        node.log().contains("the one of before is shown"),
         "{}",
         node.log()
     );
@@ -572,10 +550,9 @@ async fn a_node_that_cannot_issue_a_certificate_shows_the_one_it_has() {
         dir.path(),
         &["run", "--data", "data", "--listen", "https://127.0.0.1:0"],
     );
-    assert!(
-        run.code == 78 && run.err.contains("ca.key") && run.err.contains("nothing was started"),
-        "{run:?}"
-    );
+    assert!(run.code == 78, "{run:?}");
+    assert!(run.err.contains("ca.key"), "{run:?}");
+    assert!(run.err.contains("nothing was started"), "{run:?}");
 }
 
 #[tokio::test]
@@ -631,10 +608,8 @@ mod root {
         ca.env("RINGFORT_DATA", &data);
         let shown = ended(ca);
         let kept = std::fs::read_to_string(data.join("identity/ca.pem")).unwrap();
-        assert!(
-            shown.code == 0 && shown.out.trim() == kept.trim(),
-            "{shown:?}"
-        );
+        assert!(shown.code == 0, "{shown:?}");
+        assert!(shown.out.trim() == kept.trim(), "{shown:?}");
         assert_eq!(ringfort_in(dir.path(), &["ca"]).code, 69);
         let key = data.join("identity/ca.key");
         chmod(&key, 0o644);
@@ -642,20 +617,16 @@ mod root {
         let node = Node::start_saying(&data, &[], &listen).await;
         assert_eq!((mode(&key), mode(&data)), (0o600, 0o700));
         let log = node.log();
-        assert!(
-            log.contains("ca.key") && log.contains("closed to them now"),
-            "{log}"
-        );
+        assert!(log.contains("ca.key"), "{log}");
+        assert!(log.contains("closed to them now"), "{log}");
         drop(node);
         rustix::fs::chown(&data, Some(rustix::process::Uid::from_raw(12_345)), None).unwrap();
         let run = ringfort_in(
             dir.path(),
             &["run", "--data", "data", "--listen", "http://127.0.0.1:0"],
         );
-        assert!(
-            run.code == 77 && run.err.contains("belongs to user 12345"),
-            "{run:?}"
-        );
+        assert!(run.code == 77, "{run:?}");
+        assert!(run.err.contains("belongs to user 12345"), "{run:?}");
         assert!(run.err.contains("nothing was changed"), "{run:?}");
     }
 }

@@ -171,7 +171,8 @@ async fn a_backup_has_no_secret_of_a_tasks_address() {
 
     let file = call(&site.owner(), "GET", "/v1/backup", &[], "").await.body;
     let text = std::io::read_to_string(GzDecoder::new(&file[..])).unwrap();
-    assert!(text.contains("day=1") && !text.contains("hunter2"));
+    assert!(text.contains("day=1"));
+    assert!(!text.contains("hunter2"));
 
     let report = call(
         &spare.owner(),
@@ -379,8 +380,9 @@ async fn an_update_keeps_the_address_and_the_schedule_that_the_site_has_changed(
             "{plan}"
         );
         let source = get(&owner, "sources/s").await.to_string();
+        assert!(source.contains("/own.csv"), "{source}");
         assert!(
-            source.contains("/own.csv") && source.contains(&format!(r#""every":"{in_force}""#)),
+            source.contains(&format!(r#""every":"{in_force}""#)),
             "{source}"
         );
     }
@@ -459,10 +461,8 @@ fn an_app_with_pages_and_fleets_is_packed_only_with_the_paths_of_its_devices() {
     );
 
     let refused = vendor.run(&["app", "pack", "--unsigned"]);
-    assert!(
-        refused.code == 65 && refused.err.contains("devices = ["),
-        "{refused:?}"
-    );
+    assert!(refused.code == 65, "{refused:?}");
+    assert!(refused.err.contains("devices = ["), "{refused:?}");
 }
 
 #[tokio::test]

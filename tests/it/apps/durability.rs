@@ -246,10 +246,8 @@ async fn restored_work_waits_for_the_admin_and_for_its_server() {
     assert_eq!(call(&owner, "GET", "/app/", &[], "").await.status, 503);
     until(&owner, "/v1/alarms", "A restore holds the app", true).await;
     let status = cli::run(&node, &["app", "status"]).out;
-    assert!(
-        status.contains("give server `erp`") && status.contains("ringfort app start"),
-        "{status}"
-    );
+    assert!(status.contains("give server `erp`"), "{status}");
+    assert!(status.contains("ringfort app start"), "{status}");
     assert_eq!(get(&owner, "app").await["machines"][0]["calls"], 0);
 
     assert_eq!(cli::run(&node, &["app", "start"]).code, 0);
@@ -416,8 +414,9 @@ async fn two_clocks_that_disagree_expire_no_job_and_set_no_timer() {
     let with_ttl = call(&client, "POST", "/v1/queue/q?ttl=1h", &[], "3").await;
     assert_eq!(with_ttl.problem(), (503, "clock_disputed".to_owned()));
     let armed = account(&client, "a", "arm", 3_600_000).await;
+    assert!(armed.status == 503, "{armed:?}");
     assert!(
-        armed.status == 503 && armed.text().contains("clocks of the machines disagree"),
+        armed.text().contains("clocks of the machines disagree"),
         "{armed:?}"
     );
     let slow = cluster.client(1);
@@ -465,8 +464,9 @@ async fn a_bucket_that_a_restore_leaves_out_gets_a_warning_and_no_versions_from_
         "{report:?}"
     );
     let audit = get(&owner, "audit").await.to_string();
+    assert!(audit.contains("restores a backup"), "{audit}");
     assert!(
-        audit.contains("restores a backup") && !audit.contains("raises new versions in `accounts`"),
+        !audit.contains("raises new versions in `accounts`"),
         "{audit}"
     );
 }

@@ -67,9 +67,9 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
             let line = PROBE
                 .lines()
                 .position(|line| line.trim().trim_start_matches("async ").starts_with(name));
+            assert!(reason.contains(words), "{reason}");
             assert!(
-                reason.contains(words)
-                    && (!has_place || reason.contains(&format!("app.js:{}:", line.unwrap() + 1))),
+                !has_place || reason.contains(&format!("app.js:{}:", line.unwrap() + 1)),
                 "{reason}"
             );
         }
@@ -116,10 +116,8 @@ async fn a_fatal_signal_and_a_stuck_built_in_function_leave_a_native_stack() {
 
     let report = newest_report(1).await;
     let reason = report["reason"].as_str().unwrap();
-    assert!(
-        reason.contains("SIGSEGV") && reason.contains("another process sent"),
-        "{report:#}"
-    );
+    assert!(reason.contains("SIGSEGV"), "{report:#}");
+    assert!(reason.contains("another process sent"), "{report:#}");
     assert!(
         report["backtrace"].to_string().contains("event_loop::run"),
         "{report:#}"
@@ -178,10 +176,8 @@ async fn a_call_that_never_ends_and_a_frozen_process_are_given_up() {
     })
     .await;
     let all = json!(reports(&owner, 2).await).to_string();
-    assert!(
-        all.contains("did not end within 10 s") && all.contains("stopped answering"),
-        "{all}"
-    );
+    assert!(all.contains("did not end within 10 s"), "{all}");
+    assert!(all.contains("stopped answering"), "{all}");
     assert_eq!(get(&device, "/app/version").await.status, 200);
 }
 
@@ -267,20 +263,17 @@ async fn no_text_of_a_device_reaches_a_bundle_or_a_mail() {
         (mails().contains("A pipe leaks") && mails().contains("it threw")).then_some(())
     })
     .await;
-    assert!(!mails().contains(MARKER) && !node.log().contains(MARKER));
+    assert!(!mails().contains(MARKER));
+    assert!(!node.log().contains(MARKER));
     let mut all = String::new();
     for (name, bytes) in bundle::unpacked(&node, json!({})).await.1 {
         all += &String::from_utf8_lossy(&bytes);
-        assert!(
-            !all.contains(MARKER) && !all.contains("[not declared]\""),
-            "{name}"
-        );
+        assert!(!all.contains(MARKER), "{name}");
+        assert!(!all.contains("[not declared]\""), "{name}");
     }
-    assert!(
-        all.contains("a device sent [withheld]")
-            && all.contains("the own words")
-            && all.contains("app.js:34:")
-    );
+    assert!(all.contains("a device sent [withheld]"));
+    assert!(all.contains("the own words"));
+    assert!(all.contains("app.js:34:"));
 }
 
 #[tokio::test]

@@ -60,10 +60,10 @@ async fn the_examples_of_the_manual_run() {
     )
     .await;
     assert!(
-        out.contains(r#"{"device":"room-7","last":{"celsius":21.5"#)
-            && out.contains("from 0.2.0 to 0.1.0"),
+        out.contains(r#"{"device":"room-7","last":{"celsius":21.5"#),
         "{out}"
     );
+    assert!(out.contains("from 0.2.0 to 0.1.0"), "{out}");
 }
 
 #[tokio::test]

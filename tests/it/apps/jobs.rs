@@ -80,7 +80,8 @@ async fn a_task_is_tried_again_with_a_higher_fence_and_stops_at_its_limit() {
     call(&owner, "POST", "/v1/tasks/long/run", &[], "").await;
     until(&owner, "/v1/tasks/long", "all done", true).await;
     let run = get(&owner, "/v1/kv/readings/run").await.json();
-    assert!(run["try"] == 2 && run["fence"].as_u64() >= Some(2), "{run}");
+    assert!(run["try"] == 2, "{run}");
+    assert!(run["fence"].as_u64() >= Some(2), "{run}");
 }
 
 #[tokio::test]
@@ -155,10 +156,8 @@ async fn the_app_reaches_only_the_address_that_an_admin_gave_a_declared_server()
     assert_eq!(fetch("erp", "/huge").await["code"], "server_unfinished");
     for path in ["/v1/app", "/v1/audit"] {
         let shown = get(&owner, path).await;
-        assert!(
-            shown.text().contains(&origin) && !shown.text().contains("hush"),
-            "{path}"
-        );
+        assert!(shown.text().contains(&origin), "{path}");
+        assert!(!shown.text().contains("hush"), "{path}");
     }
     for (base, has_secret) in [("/api/", true), ("/new/", false)] {
         assert_eq!(
@@ -166,9 +165,7 @@ async fn the_app_reaches_only_the_address_that_an_admin_gave_a_declared_server()
             204
         );
         let seen = fetch("erp", "/a?b=..").await.to_string();
-        assert!(
-            seen.contains(&format!("{base}a?b=..")) && seen.contains("hush-hush") == has_secret,
-            "{seen}"
-        );
+        assert!(seen.contains(&format!("{base}a?b=..")), "{seen}");
+        assert!(seen.contains("hush-hush") == has_secret, "{seen}");
     }
 }

@@ -26,12 +26,9 @@ async fn the_examples_of_the_manual_run() {
     let node = Node::start(&dir.path().join("d")).await;
     set(&node.owner(), "app_unsigned", "true").await;
     let out = run_manual(include_str!("../../../docs/guides/objects.md"), &node).await;
-    assert!(
-        out.contains("\n1\n1\nnull\n")
-            && out.contains(r#"{"openings":1}"#)
-            && out.contains("north"),
-        "{out}"
-    );
+    assert!(out.contains("\n1\n1\nnull\n"), "{out}");
+    assert!(out.contains(r#"{"openings":1}"#), "{out}");
+    assert!(out.contains("north"), "{out}");
     until(
         &node.owner(),
         "/v1/alarms",
@@ -95,10 +92,8 @@ async fn a_failed_method_changes_nothing_and_its_words_reach_no_bundle() {
     );
     for (name, bytes) in bundle::unpacked(&node, json!({})).await.1 {
         let text = String::from_utf8_lossy(&bytes);
-        assert!(
-            !text.contains(ID) && !text.contains("[not declared]\""),
-            "{name}"
-        );
+        assert!(!text.contains(ID), "{name}");
+        assert!(!text.contains("[not declared]\""), "{name}");
     }
 }
 
@@ -187,10 +182,8 @@ async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_res
         true,
     )
     .await;
-    assert!(
-        view(&owner, "timer").await["next_try"].is_string()
-            && view(&owner, "put").await["undelivered_puts"] == 1
-    );
+    assert!(view(&owner, "timer").await["next_try"].is_string());
+    assert!(view(&owner, "put").await["undelivered_puts"] == 1);
 
     let new = vendor.site("new").await;
     assert_eq!(
@@ -232,8 +225,9 @@ async fn calls_from_all_machines_take_turns_and_timers_outlive_their_machine() {
         .await
     };
     let results = join_all((0..40).map(add)).await;
+    assert!(results[..20] == results[20..], "{results:?}");
     assert!(
-        results[..20] == results[20..] && (1..=20).all(|count| results.contains(&json!(count))),
+        (1..=20).all(|count| results.contains(&json!(count))),
         "{results:?}"
     );
 
@@ -292,16 +286,15 @@ async fn neither_one_device_with_its_timer_nor_many_large_states_cause_a_rollbac
     // All hold their state until the same moment, which together is more than a heap.
     let until_ms = WallTime::now().as_millis() + 4000;
     let results = join_all(ids.iter().map(|id| run(&office, id, "linger", until_ms))).await;
+    assert!(results.contains(&json!("done")), "{results:?}");
     assert!(
-        results.contains(&json!("done")) && results.iter().all(|it| it["code"] != "method_failed"),
+        results.iter().all(|it| it["code"] != "method_failed"),
         "{results:?}"
     );
     until(&owner, "/v1/alarms", "keeps failing", true).await;
     let app = get(&owner, "/v1/app").await.json();
-    assert!(
-        app["rolled_back"].is_null() && app["machines"][0]["restarts"] == 0,
-        "{app}"
-    );
+    assert!(app["rolled_back"].is_null(), "{app}");
+    assert!(app["machines"][0]["restarts"] == 0, "{app}");
 }
 
 #[tokio::test]
@@ -340,10 +333,8 @@ async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
     );
     let script = r#"ringfort app call Counter a keep '"\ud800"'; ringfort app show Counter a; ringfort status || true"#;
     let out = run_manual(&format!("```sh\n{script}\n```"), &node).await;
-    assert!(
-        out.contains(r#""value":"\ud800""#) && out.contains("A pipe leaks"),
-        "{out}"
-    );
+    assert!(out.contains(r#""value":"\ud800""#), "{out}");
+    assert!(out.contains("A pipe leaks"), "{out}");
 }
 
 #[tokio::test]
@@ -377,7 +368,8 @@ async fn the_plan_names_a_used_bucket_and_the_console_shows_states_and_the_vendo
     .await;
     let page = get(&owner, "/data/doors").await;
     let head = page.text().split("thead>").nth(1).unwrap();
-    assert!(head.contains("angle") && !head.contains("format"), "{head}");
+    assert!(head.contains("angle"), "{head}");
+    assert!(!head.contains("format"), "{head}");
     until(&owner, "/", "and close it", true).await;
 }
 
@@ -433,11 +425,11 @@ async fn a_method_that_throws_or_loops_only_on_a_stale_replica_has_not_failed() 
     }
     let status = get(&stale, "/v1/app").await.json();
     let machines = status["machines"].as_array().unwrap();
+    assert!(!machines.is_empty(), "{status}");
     assert!(
-        !machines.is_empty()
-            && machines
-                .iter()
-                .all(|machine| machine["causes"] == json!([])),
+        machines
+            .iter()
+            .all(|machine| machine["causes"] == json!([])),
         "{status}"
     );
 }

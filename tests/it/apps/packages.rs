@@ -58,11 +58,8 @@ async fn only_the_vendors_own_package_runs_also_from_a_backup() {
             ("PUT", "/v1/app", package),
         ] {
             let reply = call(&owner, method, path, &[], body).await;
-            assert!(
-                reply.status == 422 && reply.text().contains(words),
-                "{words}: {}",
-                reply.text()
-            );
+            assert!(reply.status == 422, "{words}: {}", reply.text());
+            assert!(reply.text().contains(words), "{words}: {}", reply.text());
         }
     }
     assert_eq!(
@@ -177,10 +174,9 @@ fn a_mistake_in_the_manifest_names_its_line() {
         );
         let packed = vendor.run(&["app", "pack", "--unsigned"]);
         let place = format!("app.toml:{}: ", 3 + mistake.lines().count());
-        assert!(
-            packed.code == 65 && packed.err.contains(&place) && packed.err.contains(words),
-            "{mistake}: {packed:?}"
-        );
+        assert!(packed.code == 65, "{mistake}: {packed:?}");
+        assert!(packed.err.contains(&place), "{mistake}: {packed:?}");
+        assert!(packed.err.contains(words), "{mistake}: {packed:?}");
     }
 }
 
@@ -260,8 +256,9 @@ async fn the_manuals_manifest_is_planned_applied_and_repeated_and_nothing_is_eve
             vendor.pack_with(&["--key", "vendor.key"]),
         )
         .await;
+        assert!(reply.text().contains(words), "{}", reply.text());
         assert!(
-            reply.text().contains(words) && get(&owner, "/v1/buckets/a").await.status == 404,
+            get(&owner, "/v1/buckets/a").await.status == 404,
             "{}",
             reply.text()
         );
@@ -352,10 +349,8 @@ async fn code_that_does_not_load_never_replaces_code_that_does() {
     ] {
         vendor.write("app.js", code);
         let packed = vendor.run(&["app", "pack", "--unsigned"]);
-        assert!(
-            packed.code == 65 && packed.err.contains(words),
-            "{code}: {packed:?}"
-        );
+        assert!(packed.code == 65, "{code}: {packed:?}");
+        assert!(packed.err.contains(words), "{code}: {packed:?}");
         let entries = [
             ("app.toml", "name = 'metering'\nversion = '2'"),
             ("app.js", code),
@@ -367,11 +362,8 @@ async fn code_that_does_not_load_never_replaces_code_that_does() {
             None,
         );
         let reply = call(&node.owner(), "PUT", "/v1/app", &[], package.unwrap()).await;
-        assert!(
-            reply.status == 422 && reply.text().contains(words),
-            "{code}: {}",
-            reply.text()
-        );
+        assert!(reply.status == 422, "{code}: {}", reply.text());
+        assert!(reply.text().contains(words), "{code}: {}", reply.text());
     }
     assert_eq!(get(&device, "/app/version").await.json(), "1");
 }

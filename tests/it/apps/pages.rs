@@ -329,10 +329,8 @@ async fn the_handler_gets_a_user_with_groups_or_a_device_with_claims() {
         .await
         .json()["user"]
         .take();
-    assert!(
-        second["id"] != first["id"] && second["groups"] == json!([]),
-        "{second}"
-    );
+    assert!(second["id"] != first["id"], "{second}");
+    assert!(second["groups"] == json!([]), "{second}");
 
     // A claim cannot make a user of a device.
     let claims = json!({ "model": "x2", "user": first });
@@ -660,10 +658,8 @@ async fn packing_refuses_a_key_and_warns_of_pages_that_cannot_work() {
     );
 
     let warned = vendor.run(&["app", "pack", "--unsigned"]).err;
-    assert!(
-        warned.contains("inline script of /404.html") && warned.contains(r#"write "/help/""#),
-        "{warned}"
-    );
+    assert!(warned.contains("inline script of /404.html"), "{warned}");
+    assert!(warned.contains(r#"write "/help/""#), "{warned}");
 
     vendor.write(
         "dist/styled.html",
@@ -671,18 +667,13 @@ async fn packing_refuses_a_key_and_warns_of_pages_that_cannot_work() {
     );
     vendor.write("dist/codec.wasm", "");
     let warned = vendor.run(&["app", "pack", "--unsigned"]).err;
-    assert!(
-        warned.contains("`onload` in /styled.html")
-            && warned.contains("WebAssembly of /codec.wasm"),
-        "{warned}"
-    );
+    assert!(warned.contains("`onload` in /styled.html"), "{warned}");
+    assert!(warned.contains("WebAssembly of /codec.wasm"), "{warned}");
 
     std::fs::copy(vendor.path("vendor.key"), vendor.path("dist/copy")).unwrap();
     let refused = vendor.run(&["app", "pack", "--unsigned"]);
-    assert!(
-        refused.code == 65 && refused.err.contains("has a private key"),
-        "{refused:?}"
-    );
+    assert!(refused.code == 65, "{refused:?}");
+    assert!(refused.err.contains("has a private key"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -730,8 +721,9 @@ async fn dev_records_pages_that_come_later_and_a_browser_signs_out_without_a_maj
         kill(&cluster, node).await;
     }
     let reply = fetch(&user, "POST", "/_ringfort/sign-out").await;
+    assert!(reply.status >= 503, "{reply:?}");
     assert!(
-        reply.status >= 503 && reply.header("set-cookie").unwrap().contains("Max-Age=0"),
+        reply.header("set-cookie").unwrap().contains("Max-Age=0"),
         "{reply:?}"
     );
 }

@@ -120,11 +120,8 @@ async fn a_job_that_waits_for_a_busy_process_does_not_start_after_its_ttl() {
     put(&owner, "tries=1", "last").await;
     until(&owner, "/v1/queue/q/dead", r#""last""#, true).await;
     let log = get(&owner, "/v1/app/logs").await;
-    assert!(
-        log.text().contains("began in time") && !log.text().contains("began late"),
-        "{}",
-        log.text()
-    );
+    assert!(log.text().contains("began in time"), "{}", log.text());
+    assert!(!log.text().contains("began late"), "{}", log.text());
 }
 
 #[tokio::test]
@@ -235,12 +232,9 @@ async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_a
     let reason = "work could not reach its data or a server (503); see `ringfort app logs`";
     let status = get(&owner, "/v1/app").await.json();
     let causes = &status["machines"][0]["causes"];
-    assert!(
-        causes[0]["reason"] == reason
-            && causes[0]["count"].as_u64() >= Some(10)
-            && causes[1].is_null(),
-        "{causes}"
-    );
+    assert!(causes[0]["reason"] == reason, "{causes}");
+    assert!(causes[0]["count"].as_u64() >= Some(10), "{causes}");
+    assert!(causes[1].is_null(), "{causes}");
     assert!(
         get(&owner, "/v1/app/logs")
             .await

@@ -165,8 +165,6 @@ async fn a_long_secret_in_a_thrown_object_is_masked_although_it_is_cut() {
     assert_eq!(get(&owner, "/app/").await.status, 500);
     reports(&owner, 1).await;
     let log = get(&owner, "/v1/app/logs").await;
-    assert!(
-        log.text().contains("[secret]") && !log.text().contains(SECRET),
-        "{log:?}"
-    );
+    assert!(log.text().contains("[secret]"), "{log:?}");
+    assert!(!log.text().contains(SECRET), "{log:?}");
 }

@@ -31,9 +31,10 @@ async fn assert_ends(site: &WebSite, stream: Answer, key: &str, reason: &str) {
         .await
         .unwrap();
     assert!(
-        rest.text().contains(&format!(r#""reason":"{reason}""#)) && !rest.text().contains(key),
+        rest.text().contains(&format!(r#""reason":"{reason}""#)),
         "{rest:?}"
     );
+    assert!(!rest.text().contains(key), "{rest:?}");
 }
 
 #[tokio::test]

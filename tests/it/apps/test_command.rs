@@ -40,10 +40,8 @@ fn the_tests_of_a_new_app_and_of_the_manual_pass_and_each_kind_of_failure_is_rep
         "during t.until",
         "in the mock",
     ] {
-        assert!(
-            out.contains(text) && !out.contains("ok      "),
-            "{text}: {out}"
-        );
+        assert!(out.contains(text), "{text}: {out}");
+        assert!(!out.contains("ok      "), "{text}: {out}");
     }
 }
 

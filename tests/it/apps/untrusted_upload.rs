@@ -27,14 +27,10 @@ async fn the_app_page_gives_the_reason_and_the_running_version_stays() {
     let refused = admin.upload("/application/plan", &package).await;
     let page = refused.text();
     assert_eq!(refused.status, 422, "{page}");
-    assert!(
-        refusal(page).contains("does not trust") && refusal(page).contains("update_keys"),
-        "{page}"
-    );
-    assert!(
-        page.contains("action=\"/application/plan\"") && !page.contains("id=\"apply\""),
-        "{page}"
-    );
+    assert!(refusal(page).contains("does not trust"), "{page}");
+    assert!(refusal(page).contains("update_keys"), "{page}");
+    assert!(page.contains("action=\"/application/plan\""), "{page}");
+    assert!(!page.contains("id=\"apply\""), "{page}");
 
     // The machine has not kept it for the form that confirms a plan.
     let sha256 = codec::hex(&checksum::sha256(&[&package]));

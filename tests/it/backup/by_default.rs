@@ -106,10 +106,8 @@ async fn the_first_data_gets_a_backup_that_stays_until_another_place_has_replace
     until_state(&owner, "empty").await;
     fill(&owner).await;
     until_state(&owner, "pending").await;
-    assert!(
-        !site.node.data.join("default-backups").exists()
-            && !has_alarm(&site.node, "backup_missing").await
-    );
+    assert!(!site.node.data.join("default-backups").exists());
+    assert!(!has_alarm(&site.node, "backup_missing").await);
 
     let name = site.back_up_at(600).await;
     assert!(metric(&owner, "ringfort_backup_timestamp_seconds").await > 0);

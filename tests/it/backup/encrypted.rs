@@ -99,17 +99,16 @@ async fn only_a_whole_file_with_its_key_is_restored() {
     ] {
         let option = key.map(|key| format!("--key {key}")).unwrap_or_default();
         let said = shell(&to, &format!("ringfort restore {file} {option}"), 65);
-        assert!(
-            said.contains(why) && said.contains("nothing was sent"),
-            "{file}: {said}"
-        );
+        assert!(said.contains(why), "{file}: {said}");
+        assert!(said.contains("nothing was sent"), "{file}: {said}");
         let page = restore_by_form(&to, file, key).await;
         let notice = page
             .text()
             .lines()
             .find(|line| line.contains("othing was changed"));
+        assert!(page.status == 422, "{file}: {notice:?} {page:?}");
         assert!(
-            page.status == 422 && notice.is_some_and(|it| it.contains(why)),
+            notice.is_some_and(|it| it.contains(why)),
             "{file}: {notice:?} {page:?}"
         );
     }

@@ -54,10 +54,8 @@ async fn replace(client: &Client, bucket: &str, file: &[u8]) -> Reply {
 
 #[track_caller]
 fn assert_refused(reply: &Reply, status: u16, words: &str) {
-    assert!(
-        reply.status == status && reply.text().contains(words),
-        "{reply:?}"
-    );
+    assert!(reply.status == status, "{reply:?}");
+    assert!(reply.text().contains(words), "{reply:?}");
 }
 
 #[tokio::test]

@@ -158,8 +158,9 @@ async fn a_restore_that_leaves_a_row_out_names_it_and_fails() {
             "token",
         ],
     );
+    assert!(ended.code == 65, "{ended:?}");
     assert!(
-        ended.code == 65 && ended.err.contains("key `no-record` of bucket `b`"),
+        ended.err.contains("key `no-record` of bucket `b`"),
         "{ended:?}"
     );
     assert_eq!(
@@ -291,8 +292,6 @@ async fn versions_and_fences_of_the_lost_cluster_and_of_an_earlier_restore_are_n
     // This backup has a gap in its version numbers.
     let (_node, owner) = restored(&dir, "third", &file).await;
     let saved = ask(&owner, "GET", "/v1/documents/saved", "").await;
-    assert!(
-        saved.text() == "second"
-            && numbers.contains(&format!("document saved {}", saved.header("etag").unwrap()))
-    );
+    assert!(saved.text() == "second");
+    assert!(numbers.contains(&format!("document saved {}", saved.header("etag").unwrap())));
 }

@@ -242,8 +242,9 @@ async fn a_backup_that_was_unpacked_or_compressed_again_gives_the_same_values() 
         assert_eq!(values(&owner, name).await, values(&owner, "l").await);
     }
     let all_into_one = ask(&owner, "POST", "/v1/restore?as=one", file).await;
+    assert!(all_into_one.status == 422, "{all_into_one:?}");
     assert!(
-        all_into_one.status == 422 && all_into_one.text().contains("needs the bucket"),
+        all_into_one.text().contains("needs the bucket"),
         "{all_into_one:?}"
     );
 }

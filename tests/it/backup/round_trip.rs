@@ -60,10 +60,8 @@ async fn a_backup_brings_everything_into_a_new_cluster_and_one_bucket_into_a_run
     assert_eq!(users["users"][0]["name"], "ann");
 
     let again = ask(&there, "POST", "/v1/restore", file.clone()).await;
-    assert!(
-        again.problem().0 == 422 && again.text().contains("has buckets already"),
-        "{again:?}"
-    );
+    assert!(again.problem().0 == 422, "{again:?}");
+    assert!(again.text().contains("has buckets already"), "{again:?}");
     let missing = ask(&there, "POST", "/v1/restore?bucket=x", file.clone()).await;
     assert!(missing.text().contains("`empty`, `l`, `s`"), "{missing:?}");
     std::fs::write(
@@ -85,10 +83,8 @@ async fn a_backup_brings_everything_into_a_new_cluster_and_one_bucket_into_a_run
         "admin",
     ];
     let one = ringfort_in(dir.path(), &words);
-    assert!(
-        one.code == 0 && one.err.contains("3 values in monday"),
-        "{one:?}"
-    );
+    assert!(one.code == 0, "{one:?}");
+    assert!(one.err.contains("3 values in monday"), "{one:?}");
     assert_eq!(values(&there, "monday").await, before[1]);
 }
 
@@ -130,10 +126,8 @@ async fn a_file_that_is_no_whole_backup_changes_nothing() {
     ];
     for (file, why) in files {
         let refused = ask(&owner, "POST", "/v1/restore?bucket=l&as=new", file).await;
-        assert!(
-            refused.problem().0 == 422 && refused.text().contains(why),
-            "{why}: {refused:?}"
-        );
+        assert!(refused.problem().0 == 422, "{why}: {refused:?}");
+        assert!(refused.text().contains(why), "{why}: {refused:?}");
         assert!(
             refused.text().contains("nothing was changed"),
             "{refused:?}"
@@ -238,7 +232,8 @@ async fn a_backup_of_three_machines_under_writes_has_all_that_was_acknowledged_b
         .filter(|line| line["key"].as_str().unwrap().starts_with('k'))
         .collect();
     assert_eq!(old.len(), 8000);
-    assert!(!keys.is_sorted() && keys.len() == 8000);
+    assert!(!keys.is_sorted());
+    assert!(keys.len() == 8000);
     assert!(
         old.iter()
             .enumerate()

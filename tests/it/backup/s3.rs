@@ -305,7 +305,8 @@ async fn a_refusal_names_its_cause_and_only_a_good_upload_prunes() {
         "ringfort backup - | gunzip; ringfort config list; ringfort audit",
         0,
     ) + &node.log();
-    assert!(texts.contains("backup_s3_url") && !texts.contains(SECRET));
+    assert!(texts.contains("backup_s3_url"));
+    assert!(!texts.contains(SECRET));
     assert!(
         shell(
             &node,
@@ -480,10 +481,9 @@ async fn locked_backups_stay_listed_and_a_hidden_one_restores() {
 
     let lock = format!("Object Lock retains {hidden} until");
     let listed = shell(&node, "ringfort backups 2>&1", 0);
-    assert!(
-        listed.contains("2 backups") && listed.contains(&lock) && listed.contains(&visible),
-        "{listed}"
-    );
+    assert!(listed.contains("2 backups"), "{listed}");
+    assert!(listed.contains(&lock), "{listed}");
+    assert!(listed.contains(&visible), "{listed}");
     assert!(
         files::get(&owner, "/settings/backups")
             .await
@@ -584,11 +584,8 @@ async fn the_test_names_a_size_limit_and_a_demand_for_encryption() {
 
     mock.set_traits(json!({ "body_max": MIB })).await;
     let result = test().await;
-    assert!(
-        result.contains("not a backup's part of 8")
-            && result.contains("413: the request is too large"),
-        "{result}"
-    );
+    assert!(result.contains("not a backup's part of 8"), "{result}");
+    assert!(result.contains("413: the request is too large"), "{result}");
 
     mock.set_traits(json!({ "encryption": "aws:kms" })).await;
     assert!(

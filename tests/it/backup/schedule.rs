@@ -122,10 +122,8 @@ mod root {
             file.clone(),
         )
         .await;
-        assert!(
-            refused.status == 422 && refused.text().contains("were left out"),
-            "{refused:?}"
-        );
+        assert!(refused.status == 422, "{refused:?}");
+        assert!(refused.text().contains("were left out"), "{refused:?}");
         let report = ask(&new.owner(), "POST", "/v1/restore", file).await;
         assert!(
             report.text().contains("no values of bucket `firmware`"),

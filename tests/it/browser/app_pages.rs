@@ -132,7 +132,8 @@ async fn a_page_changes_nothing(house: &House, pages: &str) {
         .run("submitForm(arguments[0], '_self')", &[json!(url)])
         .await;
     browser.shows("403 Forbidden").await;
-    assert!(!is_planted("/v1/tokens").await && !is_planted("/v1/kv/private").await);
+    assert!(!is_planted("/v1/tokens").await);
+    assert!(!is_planted("/v1/kv/private").await);
 
     // The session still lives, and the same form works from the console's own origin.
     house.go("/settings/users").await;

@@ -35,10 +35,8 @@ async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
         )
         .await;
     let text = browser.text().await;
-    assert!(
-        text.contains("Found by the index") && text.contains("EDDF"),
-        "{text}"
-    );
+    assert!(text.contains("Found by the index"), "{text}");
+    assert!(text.contains("EDDF"), "{text}");
 
     house.go("/data/visitors/key?k=ann").await;
     browser.click("main a:text(Edit)").await;

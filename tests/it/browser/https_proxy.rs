@@ -97,8 +97,9 @@ async fn single_sign_on_leads_back_to_the_page_at_the_proxys_address() {
     let [session] = cookies.as_array().unwrap().as_slice() else {
         panic!("{cookies}")
     };
+    assert!(session["secure"] == true, "{session}");
     assert!(
-        session["secure"] == true && session["name"].as_str().unwrap().starts_with("__Host-"),
+        session["name"].as_str().unwrap().starts_with("__Host-"),
         "{session}"
     );
 

@@ -91,10 +91,8 @@ async fn the_first_run_asks_for_the_claim_code_and_closes_behind_the_first_user(
         .await;
     quiet(browser).await;
     let posts = browser.posts().await;
-    assert!(
-        posts.iter().any(|post| post == "/claim") && posts.iter().any(|post| post == "/sign-out"),
-        "{posts:?}"
-    );
+    assert!(posts.iter().any(|post| post == "/claim"), "{posts:?}");
+    assert!(posts.iter().any(|post| post == "/sign-out"), "{posts:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -23,7 +23,8 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.size(1440, 900).await;
     browser.click("main a:text(site-7/meter-1)").await;
     browser.shows("<b>late-state</b>").await;
-    assert!(browser.text().await.contains("present-state") && !browser.has("main textarea").await);
+    assert!(browser.text().await.contains("present-state"));
+    assert!(!browser.has("main textarea").await);
     inspector.state(browser, "register-id").await;
 
     browser.size(1440, 900).await;

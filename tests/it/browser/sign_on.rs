@@ -323,9 +323,8 @@ async fn scopes_follow_the_groups(house: &House, provider: &mut Provider) {
         "colleague"
     );
     assert_eq!(user(node, "colleague").await["scopes"], json!(["support"]));
-    assert!(
-        opens(url, &as_admin, "/members").await && !opens(url, &as_admin, "/settings/users").await
-    );
+    assert!(opens(url, &as_admin, "/members").await);
+    assert!(!opens(url, &as_admin, "/settings/users").await);
 
     let as_supporter = cookies(browser).await;
     browser.complaints().await;
@@ -333,10 +332,8 @@ async fn scopes_follow_the_groups(house: &House, provider: &mut Provider) {
         .sign_on(browser, url, &plan("colleague", &["staff"], json!({})))
         .await
         .unwrap_err();
-    assert!(
-        refusal.contains("of your groups has a right") && refusal.contains("staff"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("of your groups has a right"), "{refusal}");
+    assert!(refusal.contains("staff"), "{refusal}");
     assert_eq!(user(node, "colleague").await, Value::Null);
     assert!(!opens(url, &as_supporter, "/members").await);
     let mut inspector = Inspector::new();
@@ -353,10 +350,8 @@ async fn scopes_follow_the_groups(house: &House, provider: &mut Provider) {
         )
         .await
         .unwrap_err();
-    assert!(
-        refusal.contains("names no groups") && user(node, "colleague").await.is_object(),
-        "{refusal}"
-    );
+    assert!(refusal.contains("names no groups"), "{refusal}");
+    assert!(user(node, "colleague").await.is_object(), "{refusal}");
     assert!(!opens(url, &with_last_group, "/members").await);
 }
 

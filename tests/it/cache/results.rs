@@ -149,10 +149,8 @@ async fn tickets_limits_and_tokens_hold_on_a_lone_node() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("d")).await;
     let out = run_manual(include_str!("../../../docs/guides/cache.md"), &node).await;
-    assert!(
-        out.contains("quote 62") && out.ends_with("quote 68\nquote 68\n"),
-        "{out}"
-    );
+    assert!(out.contains("quote 62"), "{out}");
+    assert!(out.ends_with("quote 68\nquote 68\n"), "{out}");
 
     let owner = node.owner();
     let reader = node.client("reader", &["device:read"]).await;

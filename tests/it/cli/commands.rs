@@ -69,8 +69,9 @@ async fn buckets_and_values_are_made_shown_and_removed() {
     );
 
     let stored = good(cli(&["kv", "put", "b", "k/ä", "value"]));
+    assert!(stored.out.is_empty(), "{stored:?}");
     assert!(
-        stored.out.is_empty() && stored.err.contains("stored; on the disk of machine"),
+        stored.err.contains("stored; on the disk of machine"),
         "{stored:?}"
     );
     assert_eq!(good(cli(&["kv", "get", "b", "k/ä"])).out, "value");
@@ -129,20 +130,16 @@ async fn tokens_are_made_listed_and_removed() {
         "90d",
     ]));
     let token = made.out.trim().to_owned();
-    assert!(
-        token.starts_with("rf_") && made.err.contains("once"),
-        "{made:?}"
-    );
+    assert!(token.starts_with("rf_"), "{made:?}");
+    assert!(made.err.contains("once"), "{made:?}");
     let sensor = client(&node.url().await, Some(&token));
     assert_eq!(
         call(&sensor, "GET", "/v1/kv/none", &[], "").await.status,
         404
     );
     let listed = good(cli(&["token", "ls"]));
-    assert!(
-        listed.out.contains("sensor") && !listed.out.contains(&token),
-        "{listed:?}"
-    );
+    assert!(listed.out.contains("sensor"), "{listed:?}");
+    assert!(!listed.out.contains(&token), "{listed:?}");
     assert_eq!(
         good(cli(&["token", "ls", "--json"])).json()["tokens"][1]["name"],
         "sensor"
@@ -174,17 +171,12 @@ async fn tokens_are_made_listed_and_removed() {
     ]));
     std::fs::write(dir.path().join("password"), "short\n").unwrap();
     let refused = cli(&["user", "passwd", "ann", "--password-file", "password"]);
-    assert!(
-        refused.code == 65 && refused.err.contains("nothing was changed"),
-        "{refused:?}"
-    );
+    assert!(refused.code == 65, "{refused:?}");
+    assert!(refused.err.contains("nothing was changed"), "{refused:?}");
     let last = cli(&["user", "rm", "ann"]);
-    assert!(
-        last.code == 65
-            && last.err.contains("the last admin")
-            && last.err.contains("nothing was changed"),
-        "{last:?}"
-    );
+    assert!(last.code == 65, "{last:?}");
+    assert!(last.err.contains("the last admin"), "{last:?}");
+    assert!(last.err.contains("nothing was changed"), "{last:?}");
     // Its owner may: through the control socket nobody is locked out.
     let owner = [("RINGFORT_DATA", node.data.to_str().unwrap())];
     let mut by_owner = command(dir.path(), &["user", "rm", "ann"]);
@@ -201,7 +193,8 @@ fn a_command_that_needs_no_node_answers_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let here = dir.path();
     let version = good(ringfort_in(here, &["version", "--json"])).json();
-    assert!(version["release"].is_string() && version["commit"].is_string());
+    assert!(version["release"].is_string());
+    assert!(version["commit"].is_string());
     assert!(ringfort(&["version"]).stdout.starts_with(b"ringfort "));
     assert!(good(ringfort_in(here, &["--help"])).out.contains("import"));
     let paths = good(ringfort_in(here, &["paths", "--data", "/x", "--json"])).json();
@@ -215,10 +208,8 @@ fn a_command_that_needs_no_node_answers_by_itself() {
         "/etc/systemd/system/ringfort.service",
         "/etc/ringfort/ringfort.toml",
     ] {
-        assert!(
-            listed.contains(made) && !Path::new(made).exists(),
-            "{listed}"
-        );
+        assert!(listed.contains(made), "{listed}");
+        assert!(!Path::new(made).exists(), "{listed}");
     }
     let script = good(ringfort_in(here, &["completions", "bash"])).out;
     std::fs::write(here.join("completions"), script).unwrap();
@@ -235,10 +226,9 @@ fn a_command_that_needs_no_node_answers_by_itself() {
         &["dev", "--nodes", "0"],
     ] {
         let usage = ringfort_in(here, words);
-        assert!(
-            usage.code == 64 && !usage.err.is_empty() && usage.out.is_empty(),
-            "{usage:?}"
-        );
+        assert!(usage.code == 64, "{usage:?}");
+        assert!(!usage.err.is_empty(), "{usage:?}");
+        assert!(usage.out.is_empty(), "{usage:?}");
     }
     let missing = ringfort_in(
         here,
@@ -281,16 +271,17 @@ fn a_command_that_needs_no_node_answers_by_itself() {
     );
     std::fs::write(here.join("bad.toml"), "\nlsiten = \"x\"\n").unwrap();
     let bad = ringfort_in(here, &["config", "check", "--config", "bad.toml"]);
-    assert!(
-        bad.code == 78 && bad.err.contains("bad.toml:2:1") && bad.err.contains("`listen`"),
-        "{bad:?}"
-    );
+    assert!(bad.code == 78, "{bad:?}");
+    assert!(bad.err.contains("bad.toml:2:1"), "{bad:?}");
+    assert!(bad.err.contains("`listen`"), "{bad:?}");
     let bad = ringfort_in(here, &["run", "--config", "bad.toml", "--data", "never"]);
-    assert!(bad.code == 78 && !here.join("never").exists(), "{bad:?}");
+    assert!(bad.code == 78, "{bad:?}");
+    assert!(!here.join("never").exists(), "{bad:?}");
     let mut odd = command(here, &["config", "check", "--config", "r.toml"]);
     odd.env("RINGFORT_DTA", "x");
     let odd = ended(odd);
-    assert!(odd.code == 4 && odd.err.contains("RINGFORT_DTA"), "{odd:?}");
+    assert!(odd.code == 4, "{odd:?}");
+    assert!(odd.err.contains("RINGFORT_DTA"), "{odd:?}");
 }
 
 #[tokio::test]
@@ -311,15 +302,13 @@ async fn a_node_is_found_by_flag_then_variable_then_dev_file_then_socket() {
         ended(command)
     };
     let none = run(&[], &[]);
-    assert!(
-        none.code == 69
-            && none.err.contains("no running Ringfort found")
-            && none.err.contains("RINGFORT_DATA"),
-        "{none:?}"
-    );
+    assert!(none.code == 69, "{none:?}");
+    assert!(none.err.contains("no running Ringfort found"), "{none:?}");
+    assert!(none.err.contains("RINGFORT_DATA"), "{none:?}");
     let by_socket = run(&[], &[("RINGFORT_DATA", &data)]);
+    assert!(by_socket.code == 0, "{by_socket:?}");
     assert!(
-        by_socket.code == 0 && by_socket.err.contains("(local control socket)"),
+        by_socket.err.contains("(local control socket)"),
         "{by_socket:?}"
     );
 
@@ -329,27 +318,22 @@ async fn a_node_is_found_by_flag_then_variable_then_dev_file_then_socket() {
     std::fs::write(&file, dev(&url)).unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o666)).unwrap();
     let open = run(&[], &[("RINGFORT_DATA", &data)]);
-    assert!(
-        open.code == 78 && open.err.contains("nothing was sent"),
-        "{open:?}"
-    );
+    assert!(open.code == 78, "{open:?}");
+    assert!(open.err.contains("nothing was sent"), "{open:?}");
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
     let by_file = run(&[], &[]);
+    assert!(by_file.code == 0, "{by_file:?}");
     assert!(
-        by_file.code == 0 && by_file.err.contains("(./ringfort-dev/dev.json)"),
+        by_file.err.contains("(./ringfort-dev/dev.json)"),
         "{by_file:?}"
     );
     let both = run(&[], &[("RINGFORT_DATA", &data)]);
-    assert!(
-        both.code == 64 && both.err.contains("name different clusters"),
-        "{both:?}"
-    );
+    assert!(both.code == 64, "{both:?}");
+    assert!(both.err.contains("name different clusters"), "{both:?}");
     std::fs::write(here.join("ringfort-dev/dev.json"), dev(nowhere)).unwrap();
     let down = run(&[], &[]);
-    assert!(
-        down.code == 69 && down.err.contains("nothing was changed"),
-        "{down:?}"
-    );
+    assert!(down.code == 69, "{down:?}");
+    assert!(down.err.contains("nothing was changed"), "{down:?}");
 
     let by_variable = run(
         &[],
@@ -359,25 +343,21 @@ async fn a_node_is_found_by_flag_then_variable_then_dev_file_then_socket() {
             ("RINGFORT_DATA", &data),
         ],
     );
+    assert!(by_variable.code == 0, "{by_variable:?}");
     assert!(
-        by_variable.code == 0
-            && by_variable
-                .err
-                .contains(&format!("asking {url} (RINGFORT_URL)")),
+        by_variable
+            .err
+            .contains(&format!("asking {url} (RINGFORT_URL)")),
         "{by_variable:?}"
     );
     let away = [("RINGFORT_URL", nowhere), ("RINGFORT_TOKEN", "rf_wrong")];
     let by_flag = run(&["--url", &url, "--token-file", "token"], &away);
-    assert!(
-        by_flag.code == 0 && by_flag.err.contains("(--url)"),
-        "{by_flag:?}"
-    );
+    assert!(by_flag.code == 0, "{by_flag:?}");
+    assert!(by_flag.err.contains("(--url)"), "{by_flag:?}");
 
     let denied = run(&["--url", &url, "--token-file", "wrong"], &[]);
-    assert!(
-        denied.code == 77 && denied.err.contains("not valid"),
-        "{denied:?}"
-    );
+    assert!(denied.code == 77, "{denied:?}");
+    assert!(denied.err.contains("not valid"), "{denied:?}");
     assert_eq!(run(&["--url", &url], &[]).code, 77);
     assert_eq!(
         run(&["--url", &url, "--token-file", "missing"], &[]).code,
@@ -404,10 +384,8 @@ async fn a_second_node_on_the_same_data_is_refused_and_the_first_goes_on() {
     assert!(node.is_ready().await);
     let port = node.url().await;
     let taken = ringfort_in(dir.path(), &["run", "--data", "other", "--listen", &port]);
-    assert!(
-        taken.code == 69 && taken.err.contains("nothing was started"),
-        "{taken:?}"
-    );
+    assert!(taken.code == 69, "{taken:?}");
+    assert!(taken.err.contains("nothing was started"), "{taken:?}");
 }
 
 /// A `ringfort dev`; ended with its test.
@@ -520,7 +498,11 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
     );
     let printed = std::fs::read_to_string(dir.path().join("d/n1.log")).unwrap();
     assert!(
-        printed.contains("serving") && !printed.contains("no user is here yet"),
+        printed.contains("serving"),
+        "it makes the first user itself"
+    );
+    assert!(
+        !printed.contains("no user is here yet"),
         "it makes the first user itself"
     );
     assert_describes_one_node(&dev, &document);
@@ -548,11 +530,8 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
             .len(),
         2
     );
-    assert!(
-        dev.log().contains("28298 stored") && dev.log().contains(&dev.url),
-        "{}",
-        dev.log()
-    );
+    assert!(dev.log().contains("28298 stored"), "{}", dev.log());
+    assert!(dev.log().contains(&dev.url), "{}", dev.log());
     let status = call(&admin, "GET", "/v1/status", &[], "").await.json();
 
     // A second one in the same directory takes nothing away from the first.
@@ -560,10 +539,8 @@ async fn dev_serves_the_real_data_and_goes_on_where_it_stopped() {
         dir.path(),
         &["dev", "--data", "d", "--port", &free_port().to_string()],
     );
-    assert!(
-        second.code != 0 && second.err.contains("in use"),
-        "{second:?}"
-    );
+    assert!(second.code != 0, "{second:?}");
+    assert!(second.err.contains("in use"), "{second:?}");
     let now: Value =
         serde_json::from_slice(&std::fs::read(dir.path().join("d/dev.json")).unwrap()).unwrap();
     assert_eq!(now, document);
@@ -603,10 +580,8 @@ fn assert_describes_one_node(dev: &Dev, document: &Value) {
         ),
         (&json!("n1"), &json!(dev.url), 1)
     );
-    assert!(
-        node["id"].is_u64() && node["data"].as_str().unwrap().ends_with("d/n1"),
-        "{node}"
-    );
+    assert!(node["id"].is_u64(), "{node}");
+    assert!(node["data"].as_str().unwrap().ends_with("d/n1"), "{node}");
     assert!(
         Path::new(node["data"].as_str().unwrap()).is_absolute(),
         "{node}"
@@ -639,10 +614,8 @@ async fn dev_serves_what_it_could_read_and_says_so_in_a_few_lines() {
         said.contains("countries: 2 stored from c.csv, 1 rejected; it is line 3: "),
         "{said}"
     );
-    assert!(
-        said.lines().count() <= 12 && !said.contains("ringfort::"),
-        "{said}"
-    );
+    assert!(said.lines().count() <= 12, "{said}");
+    assert!(!said.contains("ringfort::"), "{said}");
     let (_, pasted) = said.split_once("Try it:").unwrap();
     let answer = std::process::Command::new("sh")
         .args(["-c", pasted.lines().next().unwrap()])
@@ -656,10 +629,9 @@ async fn dev_serves_what_it_could_read_and_says_so_in_a_few_lines() {
 
     let port = dev.url.rsplit(':').next().unwrap();
     let taken = ringfort_in(dir.path(), &["dev", "--data", "other", "--port", port]);
-    assert!(
-        taken.code == 69 && taken.err.contains(port) && taken.err.contains("nothing was started"),
-        "{taken:?}"
-    );
+    assert!(taken.code == 69, "{taken:?}");
+    assert!(taken.err.contains(port), "{taken:?}");
+    assert!(taken.err.contains("nothing was started"), "{taken:?}");
     dev.signal(Signal::INT);
     assert!(dev.child.wait().unwrap().success(), "{}", dev.log());
     let port = free_port().to_string();
@@ -675,8 +647,9 @@ async fn dev_serves_what_it_could_read_and_says_so_in_a_few_lines() {
             "b=none.csv",
         ],
     );
+    assert!(nothing.code == 65, "{nothing:?}");
     assert!(
-        nothing.code == 65 && nothing.err.contains("Going on with what is in d: n1"),
+        nothing.err.contains("Going on with what is in d: n1"),
         "{nothing:?}"
     );
     assert!(
@@ -703,11 +676,8 @@ async fn a_killed_dev_takes_its_node_and_a_killed_node_ends_dev() {
     rustix::process::kill_process_group(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
     let status = dev.child.wait().unwrap();
     assert!(!status.success());
-    assert!(
-        dev.log().contains("the node was killed") && dev.log().contains("ringfort run --data"),
-        "{}",
-        dev.log()
-    );
+    assert!(dev.log().contains("the node was killed"), "{}", dev.log());
+    assert!(dev.log().contains("ringfort run --data"), "{}", dev.log());
     until_gone(pids(&again)).await;
 
     let missing = ringfort_in(
@@ -722,10 +692,8 @@ async fn a_killed_dev_takes_its_node_and_a_killed_node_ends_dev() {
             "b=no.csv",
         ],
     );
-    assert!(
-        missing.code == 66 && missing.err.contains("no.csv"),
-        "{missing:?}"
-    );
+    assert!(missing.code == 66, "{missing:?}");
+    assert!(missing.err.contains("no.csv"), "{missing:?}");
     // Nobody who waits for dev.json is told of a node that is not there; the tokens stay known.
     assert!(!dir.path().join("d/dev.json").exists());
     let mut dev = Dev::spawn(dir.path(), free_port(), &[]);
@@ -739,11 +707,13 @@ async fn a_killed_dev_takes_its_node_and_a_killed_node_ends_dev() {
         dir.path(),
         &["dev", "--data", "d", "--port", &free_port().to_string()],
     );
+    assert!(refused.code == 69, "{refused:?}");
     assert!(
-        refused.code == 69 && refused.err.contains("in use by another ringfort process"),
+        refused.err.contains("in use by another ringfort process"),
         "{refused:?}"
     );
-    assert!(node.is_ready().await && !dir.path().join("d/dev.json").exists());
+    assert!(node.is_ready().await);
+    assert!(!dir.path().join("d/dev.json").exists());
 }
 
 #[tokio::test]
@@ -757,10 +727,8 @@ async fn a_token_for_a_missing_bucket_is_made_with_a_warning() {
         ]))
     };
     let mistyped = create("mistyped", "airport/de/");
-    assert!(
-        mistyped.out.lines().count() == 1 && mistyped.err.contains("no bucket `airport`"),
-        "{mistyped:?}"
-    );
+    assert!(mistyped.out.lines().count() == 1, "{mistyped:?}");
+    assert!(mistyped.err.contains("no bucket `airport`"), "{mistyped:?}");
     let right = create("right", "airports/de/");
     assert!(!right.err.contains("warning"), "{right:?}");
 }

@@ -128,7 +128,8 @@ async fn what_is_asked_for_reaches_the_node_and_adds_up() {
         .map(|row| row["size"].as_u64().unwrap())
         .collect();
     let written = sizes.iter().filter(|size| **size == 200).count() as u64;
-    assert!(written > 0 && written <= writes, "{written} of {writes}");
+    assert!(written > 0, "{written} of {writes}");
+    assert!(written <= writes, "{written} of {writes}");
     assert_eq!(
         sizes.iter().filter(|size| **size == 202).count() as u64,
         1000 - written,
@@ -144,10 +145,8 @@ async fn what_is_asked_for_reaches_the_node_and_adds_up() {
         &[&words[..10], &["--seed", &seed]].concat(),
     )
     .await;
-    assert!(
-        [0, 3, 4].contains(&again.code) && again.out.contains(", 0 failed,"),
-        "{again:?}"
-    );
+    assert!([0, 3, 4].contains(&again.code), "{again:?}");
+    assert!(again.out.contains(", 0 failed,"), "{again:?}");
     assert_speed(again.code == 0, &again.out);
     let head: Vec<&str> = again
         .out
@@ -190,10 +189,8 @@ async fn it_refuses_before_it_sends_anything() {
         );
     }
     let crowded = support::cli::run(&node, &["load", "--waiting", "2"]);
-    assert!(
-        crowded.code == 64 && crowded.err.contains("use --url"),
-        "{crowded:?}"
-    );
+    assert!(crowded.code == 64, "{crowded:?}");
+    assert!(crowded.err.contains("use --url"), "{crowded:?}");
     let nobody = load(dir.path(), "http://127.0.0.1:9", None, &[]).await;
     assert_eq!(nobody.code, 69, "{nobody:?}");
     let stranger = load(dir.path(), &url, None, &[]).await;
@@ -512,7 +509,8 @@ async fn what_could_not_even_be_sent_is_counted_as_missed() {
     let report = run.json();
     adds_up(&report);
     let missed = report["missed"].as_u64().unwrap();
-    assert!(missed > 0 && report["failed"] == 0, "{report}");
+    assert!(missed > 0, "{report}");
+    assert!(report["failed"] == 0, "{report}");
     assert_speed(
         (300..700).contains(&missed),
         format!("500 fell due in the last second: {report}"),

@@ -45,7 +45,8 @@ fn run(words: &[&str], answers: Vec<String>, has_length: bool) -> Ended {
 #[test]
 fn a_backup_that_breaks_off_is_a_failure_also_without_a_length() {
     let ended = run(&["backup", "file"], vec!["a beginning".to_owned()], false);
-    assert!(ended.code != 0 && ended.err.contains("broke"), "{ended:?}");
+    assert!(ended.code != 0, "{ended:?}");
+    assert!(ended.err.contains("broke"), "{ended:?}");
 }
 
 #[tokio::test]
@@ -63,10 +64,8 @@ async fn alarms_that_cannot_be_read_are_not_taken_for_none() {
         json!({ "alarms": [{ "alarm": 7 }] }),
     ];
     let ended = run(&["status"], answers.map(|it| it.to_string()).into(), true);
-    assert!(
-        ended.code == 65 && !ended.out.contains("All is well"),
-        "{ended:?}"
-    );
+    assert!(ended.code == 65, "{ended:?}");
+    assert!(!ended.out.contains("All is well"), "{ended:?}");
 }
 
 #[test]

@@ -181,10 +181,8 @@ async fn source_set_changes_only_the_given_options() {
     assert_eq!(json_of(&shop, "source show x")["has_secret"], true);
 
     let refused = ended(shop.command("task set x --tries 5"));
-    assert!(
-        refused.code != 0 && refused.err.contains("use `ringfort source`"),
-        "{refused:?}"
-    );
+    assert!(refused.code != 0, "{refused:?}");
+    assert!(refused.err.contains("use `ringfort source`"), "{refused:?}");
 
     let (_other_server, other) = silent_server();
     assert!(
@@ -329,7 +327,8 @@ async fn invites_and_backups_have_regular_verbs() {
             .err
             .contains("`ringfort backups ls`")
     );
-    assert!(shop.dir.path().join("saved").is_file() && shop.dir.path().join("ls").is_file());
+    assert!(shop.dir.path().join("saved").is_file());
+    assert!(shop.dir.path().join("ls").is_file());
 }
 
 #[tokio::test]
@@ -349,10 +348,9 @@ async fn alarms_are_listed_and_shown() {
         .lines()
         .find(|row| row.contains("sink_behind"))
         .unwrap();
-    assert!(
-        table.starts_with("SEVERITY") && row.starts_with("warning") && row.contains("archive"),
-        "{table}"
-    );
+    assert!(table.starts_with("SEVERITY"), "{table}");
+    assert!(row.starts_with("warning"), "{table}");
+    assert!(row.contains("archive"), "{table}");
 
     let all = json_of(&shop, "alarms");
     assert!(

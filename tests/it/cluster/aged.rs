@@ -41,10 +41,8 @@ async fn neither_a_kill_nor_writes_cause_a_scan_and_the_daily_scrub_confirms_the
             .filter(|it| it["last_pass"] != first["last_pass"])
     })
     .await;
-    assert!(
-        first["last_pass"].is_string() && second["last_mismatch"].is_null(),
-        "{first} {second}"
-    );
+    assert!(first["last_pass"].is_string(), "{first} {second}");
+    assert!(second["last_mismatch"].is_null(), "{first} {second}");
     assert!(metric(&cluster.client(1), SCRUBBED).await > 300 * 200);
 }
 

@@ -555,10 +555,8 @@ fn dev_refuses_another_port_also_after_a_start_that_failed() {
     };
     assert!(dev().err.contains("missing"));
     let moved = dev();
-    assert!(
-        moved.code == 64 && moved.err.contains("give that --port"),
-        "{moved:?}"
-    );
+    assert!(moved.code == 64, "{moved:?}");
+    assert!(moved.err.contains("give that --port"), "{moved:?}");
 }
 
 #[tokio::test]

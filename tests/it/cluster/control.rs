@@ -236,10 +236,8 @@ async fn control_lanes_that_were_cut_for_several_elections_come_back_with_one_le
         assert!(terms <= 5, "{terms} terms later");
         cluster.takes_changes(&all, &format!("after-{round}")).await;
         let after = cluster.has_one_history(&all).await;
-        assert!(
-            after.starts_with(&before) && after.len() >= before.len() + 3,
-            "{before:?} {after:?}"
-        );
+        assert!(after.starts_with(&before), "{before:?} {after:?}");
+        assert!(after.len() >= before.len() + 3, "{before:?} {after:?}");
     }
 }
 

@@ -188,8 +188,9 @@ async fn a_partition_lost_on_one_disk_comes_back_from_the_others() {
         );
         healed.extend(said["healed_s"].as_u64());
     }
+    assert!(!healed.is_empty(), "{healed:?} of {took:?}");
     assert!(
-        !healed.is_empty() && healed.iter().all(|s| *s <= took.as_secs() + 1),
+        healed.iter().all(|s| *s <= took.as_secs() + 1),
         "{healed:?} of {took:?}"
     );
     quiet(&cluster, &size).await;
@@ -496,7 +497,11 @@ async fn a_purged_partition_is_not_searched_again_and_again_while_it_takes_write
     }
     let after = searches().await;
     assert!(
-        before > 0 && after <= before + 1,
+        before > 0,
+        "{before} searches until the purge, and then {after}"
+    );
+    assert!(
+        after <= before + 1,
         "{before} searches until the purge, and then {after}"
     );
 }

@@ -125,7 +125,11 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
         refused.extend((status_of(key).await != 200).then_some(key));
     }
     assert!(
-        refused.contains(&DAMAGED_KEY) && refused.len() <= 3,
+        refused.contains(&DAMAGED_KEY),
+        "only the keys of one block: {refused:?}"
+    );
+    assert!(
+        refused.len() <= 3,
         "only the keys of one block: {refused:?}"
     );
 

@@ -230,10 +230,10 @@ async fn every_node_lists_and_exports_all_or_says_that_it_cannot() {
         .await;
         assert_eq!(page.status, 200, "{page:?}");
         let shows = |n: usize| page.text().contains(&key(n));
-        assert!(
-            shows(299) && shows(202) && !shows(280) && !shows(301),
-            "the hundred before it, one of them deleted"
-        );
+        assert!(shows(299), "the hundred before it, one of them deleted");
+        assert!(shows(202), "the hundred before it, one of them deleted");
+        assert!(!shows(280), "the hundred before it, one of them deleted");
+        assert!(!shows(301), "the hundred before it, one of them deleted");
     }
 
     nodes[2].kill();

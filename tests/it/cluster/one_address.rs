@@ -135,12 +135,9 @@ mod root {
                     .await
                     .text()
                     .to_owned();
-                assert!(
-                    listed.contains(&net.address(holder))
-                        && !listed.contains(FLOATING)
-                        && !listed.contains("10.17."),
-                    "{listed}"
-                );
+                assert!(listed.contains(&net.address(holder)), "{listed}");
+                assert!(!listed.contains(FLOATING), "{listed}");
+                assert!(!listed.contains("10.17."), "{listed}");
             }
 
             let killed = Instant::now();

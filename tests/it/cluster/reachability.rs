@@ -51,10 +51,8 @@ async fn who_does_not_reach_those_that_are_there_sends_devices_elsewhere_and_say
     })
     .await;
     let cause = told["alarm"]["cause"].as_str().unwrap();
-    assert!(
-        cause.contains("large packets") && cause.contains("MTU"),
-        "{cause}"
-    );
+    assert!(cause.contains("large packets"), "{cause}");
+    assert!(cause.contains("MTU"), "{cause}");
     cluster.cut("");
     eventually("it serves again", async || {
         (ready(&cluster, 1).await.0 == 200).then_some(())

@@ -78,17 +78,13 @@ async fn lose_two_of_three(cluster: &mut Cluster, kept: &Path) {
     };
     // As long as it runs, or the others are there, nothing is recovered.
     let running = recover(&survivor, &["--accept-loss"]);
-    assert!(
-        running.code == 75 && running.err.contains("is running"),
-        "{running:?}"
-    );
+    assert!(running.code == 75, "{running:?}");
+    assert!(running.err.contains("is running"), "{running:?}");
     cluster.signal(2, Signal::KILL);
     ended(&survivor).await;
     let there = recover(&survivor, &["--accept-loss"]);
-    assert!(
-        there.code == 69 && there.err.contains("nothing was changed"),
-        "{there:?}"
-    );
+    assert!(there.code == 69, "{there:?}");
+    assert!(there.err.contains("nothing was changed"), "{there:?}");
     for node in [0, 1] {
         cluster.signal(node, Signal::KILL);
     }
@@ -120,10 +116,8 @@ async fn lose_two_of_three(cluster: &mut Cluster, kept: &Path) {
     );
     // Once is enough.
     let again = recover(&survivor, &["--accept-loss"]);
-    assert!(
-        again.code == 69 && again.err.contains("nothing is lost"),
-        "{again:?}"
-    );
+    assert!(again.code == 69, "{again:?}");
+    assert!(again.err.contains("nothing is lost"), "{again:?}");
     cluster.start_again(2);
     cluster.ready(2).await;
 }

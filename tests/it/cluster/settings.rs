@@ -61,10 +61,10 @@ async fn a_setting_holds_on_all_machines_and_on_one_that_joins_unless_its_file_w
             .cloned()
     })
     .await;
+    assert!(locked["machine"] == "n3", "{locked}");
+    assert!(locked["value"] == "9", "{locked}");
     assert!(
-        locked["machine"] == "n3"
-            && locked["value"] == "9"
-            && locked["source"].to_string().contains("ringfort.toml"),
+        locked["source"].to_string().contains("ringfort.toml"),
         "{locked}"
     );
     assert!(
@@ -158,8 +158,9 @@ async fn a_wrong_setting_changes_nothing_and_only_the_owner_sets_the_guards() {
             json!({ "value": value }),
         )
         .await;
+        assert!(reply.status == status, "{key}: {reply:?}");
         assert!(
-            reply.status == status && reply.json()["detail"].as_str().unwrap().contains(words),
+            reply.json()["detail"].as_str().unwrap().contains(words),
             "{key}: {reply:?}"
         );
     }
@@ -303,8 +304,9 @@ async fn assert_password_stays_with_its_server(node: &Node, owner: &Client) {
         "mail_server=smtp://127.0.0.1:10&mail_password=",
     )
     .await;
+    assert!(moved.status == 422, "{moved:?}");
     assert!(
-        moved.status == 422 && moved.text().contains("type the password for the new one"),
+        moved.text().contains("type the password for the new one"),
         "{moved:?}"
     );
     assert_eq!(
@@ -356,10 +358,8 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
         let restarted = run(&nodes[0], &["restart", name]);
         stop.send_replace(true);
         writes.await.unwrap();
-        assert!(
-            restarted.code == 0 && restarted.err.contains("serves again"),
-            "{restarted:?}"
-        );
+        assert!(restarted.code == 0, "{restarted:?}");
+        assert!(restarted.err.contains("serves again"), "{restarted:?}");
         assert_ne!(nodes[index].status().await["worker_pid"], before);
         settled(&nodes).await;
     }
@@ -374,8 +374,9 @@ async fn a_machine_restarts_by_order_only_while_the_others_can_serve() {
     })
     .await;
     let refused = ask(&nodes[0].owner(), "POST", "members/n2/restart", Value::Null).await;
+    assert!(refused.status == 409, "{refused:?}");
     assert!(
-        refused.status == 409 && refused.text().contains("bring n3 back first"),
+        refused.text().contains("bring n3 back first"),
         "{refused:?}"
     );
 }
@@ -445,22 +446,17 @@ async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let out = run_manual(include_str!("../../../docs/operation/settings.md"), &node).await;
-    assert!(
-        out.contains("it can write") && out.contains("https://app.example.com"),
-        "{out}"
-    );
+    assert!(out.contains("it can write"), "{out}");
+    assert!(out.contains("https://app.example.com"), "{out}");
     let node = Node::start(&dir.path().join("other")).await;
     let out = run_manual(
         include_str!("../../../docs/operation/refusals-and-failing-jobs.md"),
         &node,
     )
     .await;
-    assert!(
-        out.contains("no_such_bucket")
-            && out.contains("raedings")
-            && out.contains("100 % of the time"),
-        "{out}"
-    );
+    assert!(out.contains("no_such_bucket"), "{out}");
+    assert!(out.contains("raedings"), "{out}");
+    assert!(out.contains("100 % of the time"), "{out}");
 }
 
 #[tokio::test]
@@ -488,11 +484,8 @@ async fn an_admin_gets_no_hidden_secret_through_a_relay_a_proxy_or_an_authority(
     // Nothing listens there, so the answer shows that the request went around the proxy.
     assert_eq!(put("update_proxy", "http://127.0.0.1:9").await.status, 200);
     let tried = ask(&admin, "POST", "settings/updates/test", Value::Null).await;
-    assert!(
-        tried.text().contains("is no list of releases")
-            && !tried.text().contains("text of the server"),
-        "{tried:?}"
-    );
+    assert!(tried.text().contains("is no list of releases"), "{tried:?}");
+    assert!(!tried.text().contains("text of the server"), "{tried:?}");
 
     assert_eq!(
         put("support_url", "http://127.0.0.1:9/in/?sig=s3cret")
@@ -501,10 +494,8 @@ async fn an_admin_gets_no_hidden_secret_through_a_relay_a_proxy_or_an_authority(
         200
     );
     let moved = put("update_proxy", "http://127.0.0.1:10").await;
-    assert!(
-        moved.status == 409 && moved.text().contains("unset `support_url`"),
-        "{moved:?}"
-    );
+    assert!(moved.status == 409, "{moved:?}");
+    assert!(moved.text().contains("unset `support_url`"), "{moved:?}");
     assert_eq!(
         put("support_url", "https://127.0.0.1:9/in/?sig=s3cret")
             .await

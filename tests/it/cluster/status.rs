@@ -73,10 +73,8 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
             .contains("Only programs on this machine reach it")
     );
     let ring = cli.good(&["ring"]).out;
-    assert!(
-        ring.contains("256 settled") && ring.contains("machine 1 has all its data"),
-        "{ring}"
-    );
+    assert!(ring.contains("256 settled"), "{ring}");
+    assert!(ring.contains("machine 1 has all its data"), "{ring}");
     let partitions = cli.good(&["ring", "--partitions"]).out;
     assert!(partitions.lines().count() > 256, "{partitions}");
     let shown = cli.good(&["ring", "--json"]).json();
@@ -106,10 +104,8 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
         (&["invite", "--ttl", "soon"], 65, "ttl"),
     ] {
         let ended = cli.run(words);
-        assert!(
-            ended.code == code && ended.err.contains(why),
-            "{words:?}: {ended:?}"
-        );
+        assert!(ended.code == code, "{words:?}: {ended:?}");
+        assert!(ended.err.contains(why), "{words:?}: {ended:?}");
     }
     assert_plans_and_pauses_are_audited(&cli);
 
@@ -173,10 +169,8 @@ fn assert_plans_and_pauses_are_audited(cli: &Cli) {
         "drops the staged plan",
         &format!("commits plan {number}"),
     ] {
-        assert!(
-            audit.contains("admin") && audit.contains(what),
-            "{what}: {audit}"
-        );
+        assert!(audit.contains("admin"), "{what}: {audit}");
+        assert!(audit.contains(what), "{what}: {audit}");
     }
 }
 
@@ -184,10 +178,9 @@ fn assert_invite_prints_join_command(cli: &Cli) {
     let invite = cli.good(&["invite"]);
     let line = words(&invite.out);
     assert_eq!(line[..3], ["ringfort", "run", "--join"], "{invite:?}");
-    assert!(
-        line.len() == 4 && invite.err.contains("7400") && invite.err.contains("127.0.0.1:"),
-        "{invite:?}"
-    );
+    assert!(line.len() == 4, "{invite:?}");
+    assert!(invite.err.contains("7400"), "{invite:?}");
+    assert!(invite.err.contains("127.0.0.1:"), "{invite:?}");
     assert!(
         invite
             .err
@@ -224,10 +217,8 @@ async fn what_is_shared_is_listed_at_a_terminal() {
         "fleets",
         "site",
     ] {
-        assert!(
-            names.contains(&name) && text.contains(name),
-            "{name}: {names:?}\n{text}"
-        );
+        assert!(names.contains(&name), "{name}: {names:?}\n{text}");
+        assert!(text.contains(name), "{name}: {names:?}\n{text}");
     }
 }
 
@@ -268,10 +259,9 @@ async fn where_tells_what_is_held_without_telling_it() {
     )
     .await;
     let two = held("k%2Fk").await;
-    assert!(
-        two["size"] == 9 && two["values"] == 2 && two["context"] != one["context"],
-        "siblings: {two}"
-    );
+    assert!(two["size"] == 9, "siblings: {two}");
+    assert!(two["values"] == 2, "siblings: {two}");
+    assert!(two["context"] != one["context"], "siblings: {two}");
     let context = call(&owner, "GET", "/v1/kv/b/k/k", &[], "")
         .await
         .context()
@@ -285,7 +275,8 @@ async fn where_tells_what_is_held_without_telling_it() {
     )
     .await;
     let gone = held("k/k").await;
-    assert!(gone["values"] == 0 && gone["size"] == 0, "{gone}");
+    assert!(gone["values"] == 0, "{gone}");
+    assert!(gone["size"] == 0, "{gone}");
     let whole = call(&owner, "GET", "/v1/where/b/k/k", &[], "").await;
     assert!(!whole.text().contains("secret"), "{whole:?}");
     for (path, status) in [
@@ -407,10 +398,8 @@ async fn put_on_one_is_read_on_each_other_and_where_names_the_owners_and_what_ea
         began.elapsed() < Duration::from_secs(15),
         format!("{:?}", began.elapsed()),
     );
-    assert!(
-        of(&found, 3)["holds"].is_null() && of(&found, 3)["why"].is_string(),
-        "{found}"
-    );
+    assert!(of(&found, 3)["holds"].is_null(), "{found}");
+    assert!(of(&found, 3)["why"].is_string(), "{found}");
     eventually("the other one answers", async || {
         (of(&get(&nodes[0], "/v1/where/b/k").await, 2)["holds"]["values"] == 1).then_some(())
     })
@@ -421,10 +410,8 @@ async fn put_on_one_is_read_on_each_other_and_where_names_the_owners_and_what_ea
     })
     .await;
     let table = cli.good(&["where", "b", "k"]).out;
-    assert!(
-        table.starts_with("partition ") && table.lines().count() == 5,
-        "{table}"
-    );
+    assert!(table.starts_with("partition "), "{table}");
+    assert!(table.lines().count() == 5, "{table}");
 
     goes_only_where_it_is_gone(&mut nodes, &cli).await;
     owned_by(&nodes[0], &[1, 2]).await;
@@ -449,8 +436,9 @@ async fn goes_only_where_it_is_gone(nodes: &mut [Node], cli: &Cli<'_>) {
     })
     .await;
     let refused = cli.run(&["leave", "n2"]);
+    assert!(refused.code == 65, "{refused:?}");
     assert!(
-        refused.code == 65 && refused.err.contains("1 would be left of the 2"),
+        refused.err.contains("1 would be left of the 2"),
         "{refused:?}"
     );
     assert_eq!(
@@ -467,8 +455,9 @@ async fn goes_only_where_it_is_gone(nodes: &mut [Node], cli: &Cli<'_>) {
     );
     nodes[2].kill();
     let refused = cli.run(&["remove", "n3"]);
+    assert!(refused.code == 65, "{refused:?}");
     assert!(
-        refused.code == 65 && refused.err.contains("may come back; nothing was changed"),
+        refused.err.contains("may come back; nothing was changed"),
         "{refused:?}"
     );
     assert_eq!(
@@ -521,10 +510,8 @@ async fn a_second_machine_replaces_the_first_and_has_all_that_it_had() {
     for number in 0..20 {
         let path = format!("/v1/where/b/{number}");
         let found = get(&nodes[1], &path).await;
-        assert!(
-            found["owners"].as_array().unwrap().len() == 1 && of(&found, 2)["holds"]["values"] == 1,
-            "{found}"
-        );
+        assert!(found["owners"].as_array().unwrap().len() == 1, "{found}");
+        assert!(of(&found, 2)["holds"]["values"] == 1, "{found}");
         let read = call(
             &nodes[1].owner(),
             "GET",
@@ -606,10 +593,8 @@ async fn a_drained_node_sends_devices_away_and_goes_on_with_all_else() {
         .await;
     }
     let ready = call(&nodes[1].owner(), "GET", "/readyz", &[], "").await;
-    assert!(
-        ready.status == 503 && ready.text().contains("a new disk"),
-        "{ready:?}"
-    );
+    assert!(ready.status == 503, "{ready:?}");
+    assert!(ready.text().contains("a new disk"), "{ready:?}");
     // It answers, and the connection ends: whoever balances takes the next node for the next one.
     let put = call(&nodes[1].owner(), "PUT", "/v1/kv/b/k", &[], "v").await;
     assert_eq!((put.status, put.header("connection")), (200, Some("close")));
@@ -638,8 +623,11 @@ async fn a_drained_node_sends_devices_away_and_goes_on_with_all_else() {
     let audit = call(&nodes[0].owner(), "GET", "/v1/audit", &[], "").await;
     let audit = audit.text();
     assert!(
-        audit.contains("sends devices away from machine `n2`")
-            && audit.contains("sends devices to machine `n2` again"),
+        audit.contains("sends devices away from machine `n2`"),
+        "{audit}"
+    );
+    assert!(
+        audit.contains("sends devices to machine `n2` again"),
         "{audit}"
     );
 }

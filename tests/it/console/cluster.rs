@@ -65,10 +65,8 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
         page.contains("This is the only machine, and it is up."),
         "{page}"
     );
-    assert!(
-        page.contains("For more safety:") && page.contains("Add two machines."),
-        "{page}"
-    );
+    assert!(page.contains("For more safety:"), "{page}");
+    assert!(page.contains("Add two machines."), "{page}");
     let made = ann
         .post("/members/invite", &[("ttl", "1h"), ("count", "1")])
         .await;
@@ -91,10 +89,10 @@ async fn a_lone_machine_is_shown_and_the_line_for_another_one_once() {
     let sam = Browser::signed_in(&node, "sam", &["support"]).await;
     let page = sam.page("/members/1").await;
     assert!(
-        page.contains("Ask an admin for the right <code>operate</code>")
-            && !page.contains("/members/1/drain"),
+        page.contains("Ask an admin for the right <code>operate</code>"),
         "{page}"
     );
+    assert!(!page.contains("/members/1/drain"), "{page}");
     assert_eq!(
         sam.post("/members/1/drain", &[("for", "1h")]).await.status,
         403
@@ -167,9 +165,10 @@ async fn assert_restarting_machine_is_kept(node: &Node, ann: &Browser) {
     .await;
     let page = ann.page("/members/2").await;
     assert!(
-        page.contains("It is restarting. Wait until it is back") && page.contains("name=\"gone\""),
+        page.contains("It is restarting. Wait until it is back"),
         "{page}"
     );
+    assert!(page.contains("name=\"gone\""), "{page}");
     for way in ["remove", "replace"] {
         let page = refused(
             ann,
@@ -184,10 +183,8 @@ async fn assert_restarting_machine_is_kept(node: &Node, ann: &Browser) {
             ),
             "{page}"
         );
-        assert!(
-            page.contains("tick “It never comes back”") && !page.contains("--gone-for-good"),
-            "{page}"
-        );
+        assert!(page.contains("tick “It never comes back”"), "{page}");
+        assert!(!page.contains("--gone-for-good"), "{page}");
     }
 }
 
@@ -198,17 +195,15 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     owned_by(&nodes[0], &[1, 2, 3]).await;
     let olga = Browser::signed_in(&nodes[1], "olga", &["operate"]).await;
     let page = olga.page("/members/1").await;
-    assert!(
-        page.contains("256 of the 256 parts") && page.contains("Yes, one of 3 machines"),
-        "{page}"
-    );
+    assert!(page.contains("256 of the 256 parts"), "{page}");
+    assert!(page.contains("Yes, one of 3 machines"), "{page}");
 
     // Before a machine is taken out, its page names what follows.
     assert!(
-        page.contains("With fewer than three machines left")
-            && !page.contains("serves the console"),
+        page.contains("With fewer than three machines left"),
         "{page}"
     );
+    assert!(!page.contains("serves the console"), "{page}");
     assert!(
         olga.page("/members/2")
             .await
@@ -278,9 +273,10 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
         .map_err(|f| f.message)
         .unwrap();
     assert!(
-        audit.to_string().contains("removes machine `n3`") && audit.to_string().contains("olga"),
+        audit.to_string().contains("removes machine `n3`"),
         "{audit}"
     );
+    assert!(audit.to_string().contains("olga"), "{audit}");
 }
 
 async fn drain_and_undrain(first: &Node, olga: &Browser) {
@@ -300,10 +296,8 @@ async fn drain_and_undrain(first: &Node, olga: &Browser) {
         page.contains("a new &#60;disk&#62;").then_some(page)
     })
     .await;
-    assert!(
-        trouble.contains("machine-1") && !trouble.contains("machine-2"),
-        "{trouble}"
-    );
+    assert!(trouble.contains("machine-1"), "{trouble}");
+    assert!(!trouble.contains("machine-2"), "{trouble}");
     done(olga, "/members/1/undrain", &[]).await;
     eventually("it serves again", async || {
         (member(first, 0).await["serving"] == "yes").then_some(())
@@ -336,10 +330,8 @@ async fn assert_removal_needs_confirmation(olga: &Browser) {
         page.contains("gave no answer").then_some(page)
     })
     .await;
-    assert!(
-        page.contains("Start it again, or replace it") && page.contains(">not answering</td>"),
-        "{page}"
-    );
+    assert!(page.contains("Start it again, or replace it"), "{page}");
+    assert!(page.contains(">not answering</td>"), "{page}");
     let overview = olga.page("/").await;
     assert!(
         overview
@@ -354,17 +346,13 @@ async fn assert_removal_needs_confirmation(olga: &Browser) {
             422,
         )
         .await;
-        assert!(
-            page.contains("Type the machine&#39;s name") && page.contains("id=\"remove\" open"),
-            "{page}"
-        );
+        assert!(page.contains("Type the machine&#39;s name"), "{page}");
+        assert!(page.contains("id=\"remove\" open"), "{page}");
     }
     // It was there a moment ago, so its name alone does not do.
     let page = refused(olga, "/members/3/remove", &[("name", "n3")], 409).await;
-    assert!(
-        page.contains("may come back") && page.contains("name=\"gone\""),
-        "{page}"
-    );
+    assert!(page.contains("may come back"), "{page}");
+    assert!(page.contains("name=\"gone\""), "{page}");
     let page = refused(
         olga,
         "/members/3/replace",
@@ -372,10 +360,8 @@ async fn assert_removal_needs_confirmation(olga: &Browser) {
         409,
     )
     .await;
-    assert!(
-        page.contains("may come back") && !page.contains("ringfort replace n3"),
-        "{page}"
-    );
+    assert!(page.contains("may come back"), "{page}");
+    assert!(!page.contains("ringfort replace n3"), "{page}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -531,10 +517,10 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     assert!(page.contains("<strong>Nothing</strong>"), "{page}");
     let audit = get(&nodes[1], "/v1/audit").await.to_string();
     assert!(
-        audit.contains("pauses handoff on all machines until")
-            && audit.contains("lets handoff go on"),
+        audit.contains("pauses handoff on all machines until"),
         "{audit}"
     );
+    assert!(audit.contains("lets handoff go on"), "{audit}");
 }
 
 async fn fill_bucket(node: &Node) {
@@ -562,25 +548,22 @@ async fn fill_bucket(node: &Node) {
 
 async fn assert_pages_show_the_pause(olga: &Browser) {
     let page = olga.page("/ring").await;
-    assert!(
-        page.contains("the line is needed") && page.contains("Go on copying"),
-        "{page}"
-    );
+    assert!(page.contains("the line is needed"), "{page}");
+    assert!(page.contains("Go on copying"), "{page}");
     // The table of machines and that of transfers count the same parts.
     let counts =
         ["data-label=\"Arriving\">256<", "256 parts left"].map(|text| page.matches(text).count());
     assert_eq!(counts, [2, 2], "{page}");
     let member = olga.page("/members/2").await;
+    assert!(member.contains("copying is paused"), "{member}");
     assert!(
-        member.contains("copying is paused") && member.contains("256 parts are still to be copied"),
+        member.contains("256 parts are still to be copied"),
         "{member}"
     );
     assert!(!member.contains("being copied"), "{member}");
     let overview = olga.page("/").await;
-    assert!(
-        overview.contains("Let copying go on.") && overview.contains(r#"href="/ring">Open"#),
-        "{overview}"
-    );
+    assert!(overview.contains("Let copying go on."), "{overview}");
+    assert!(overview.contains(r#"href="/ring">Open"#), "{overview}");
 }
 
 /// From a key's page to what its owners hold of it, and back for whoever may see values.
@@ -613,10 +596,8 @@ async fn a_key_and_where_it_is_lead_to_each_other(nodes: &[Node], sam: &Browser)
             "{page}"
         );
         let page = sam.page(to).await;
-        assert!(
-            page.contains("The copies of this key") && !page.contains("Its value</a>"),
-            "{page}"
-        );
+        assert!(page.contains("The copies of this key"), "{page}");
+        assert!(!page.contains("Its value</a>"), "{page}");
     }
 }
 
@@ -643,10 +624,8 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
     let page = sam.page("/ring").await;
     assert_eq!(page.matches("<use href=\"#w\"").count(), 256);
     assert_eq!(page.matches("<a href=\"?p=").count(), 256);
-    assert!(
-        !page.contains("/ring/stage") && !page.contains("<option value=\"b\">"),
-        "{page}"
-    );
+    assert!(!page.contains("/ring/stage"), "{page}");
+    assert!(!page.contains("<option value=\"b\">"), "{page}");
     let page = eventually("all three hold it", async || {
         let page = sam.page("/ring?bucket=b&key=a%2Fk").await;
         (page.matches("1 value</td>").count() == 3).then_some(page)
@@ -669,9 +648,9 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
         ("bucket=b&key=", "mpty"),
     ] {
         let refused = sam.get(&format!("/ring?{query}")).await;
+        assert!(refused.status == 422, "{refused:?}");
         assert!(
-            refused.status == 422
-                && between(refused.text(), "id=\"refusal\"", "</p>").contains(says),
+            between(refused.text(), "id=\"refusal\"", "</p>").contains(says),
             "{refused:?}"
         );
     }
@@ -707,9 +686,10 @@ async fn the_ring_shows_every_partition_its_owners_and_what_each_holds_of_a_key(
     .await;
     let page = sam.page("/ring").await;
     assert!(
-        page.contains("Too few copies of 256 parts are available") && page.contains("mark lost"),
+        page.contains("Too few copies of 256 parts are available"),
         "{page}"
     );
+    assert!(page.contains("mark lost"), "{page}");
     assert!(
         sam.page("/members")
             .await
@@ -752,10 +732,10 @@ async fn whether_all_machines_hold_the_same_is_seen_from_any_of_them() {
     .await;
     assert_eq!(page.matches("</svg>equal</span>").count(), 3, "{page}");
     assert!(
-        page.contains("data-stream=\"/live?page=%2Fconvergence\"")
-            && page.contains("of 256 on <bdi>"),
+        page.contains("data-stream=\"/live?page=%2Fconvergence\""),
         "{page}"
     );
+    assert!(page.contains("of 256 on <bdi>"), "{page}");
     for node in &nodes {
         let said = eventually("all have digested the same", async || {
             let said = get(node, "/v1/convergence").await;
@@ -799,8 +779,9 @@ async fn whether_all_machines_hold_the_same_is_seen_from_any_of_them() {
         page.contains("Machine n3 does not answer: its copies are not compared."),
         "{page}"
     );
+    assert!(page.contains("last heard "), "{page}");
     assert!(
-        page.contains("last heard ") && page.matches("</svg>no answer</span>").count() == 1,
+        page.matches("</svg>no answer</span>").count() == 1,
         "{page}"
     );
 }
@@ -835,10 +816,8 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
             text.push_str(std::str::from_utf8(&piece).unwrap());
             beats = text.matches("event: beat\n").count();
         }
-        assert!(
-            text.contains("event: main\n") && text.contains("event: frame\n"),
-            "{view}: {text}"
-        );
+        assert!(text.contains("event: main\n"), "{view}: {text}");
+        assert!(text.contains("event: frame\n"), "{view}: {text}");
         assert_eq!(
             text.matches("event: frame\n").count(),
             1,
@@ -865,9 +844,10 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
     )
     .await;
     assert!(
-        text.contains("event: problem\ndata: There is no machine") && !text.contains("event: main"),
+        text.contains("event: problem\ndata: There is no machine"),
         "{text}"
     );
+    assert!(!text.contains("event: main"), "{text}");
 }
 
 /// Processor time that a process has used, in ticks of a hundredth of a second.

@@ -166,11 +166,10 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
         "/data/new?name=money&loss=never&stale=no&writers=others&ttl=",
     )
     .await;
-    assert!(
-        strong.contains("always sees the newest confirmed write")
-            && strong.contains("both values are kept")
-    );
-    assert!(strong.contains("any 2 of 5") && !strong.contains("may be old"));
+    assert!(strong.contains("always sees the newest confirmed write"));
+    assert!(strong.contains("both values are kept"));
+    assert!(strong.contains("any 2 of 5"));
+    assert!(!strong.contains("may be old"));
 
     for (query, wrong) in [
         ("name=Bad+Name", "1 to 63 characters"),
@@ -180,10 +179,8 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
         ("name=%3Cscript%3E", "1 to 63 characters"),
     ] {
         let refused = get(&client, &format!("/data/new?{query}")).await;
-        assert!(
-            refusal(&refused).contains(wrong) && !refused.text().contains("<script>"),
-            "{query}: {refused:?}"
-        );
+        assert!(refusal(&refused).contains(wrong), "{query}: {refused:?}");
+        assert!(!refused.text().contains("<script>"), "{query}: {refused:?}");
     }
     // The answers are judged again when they are sent: an existing bucket is never redefined.
     let again = Form::find(&shown, "/data/new", 0).send(&client).await;
@@ -222,10 +219,8 @@ async fn the_wizard_makes_strong_buckets_and_registers_and_the_editor_writes_str
             (&json!(kind), &json!(2), &json!(2))
         );
         let about = page(&client, &format!("/data/{kind}/about")).await;
-        assert!(
-            about.contains(said) && about.contains("In a network split"),
-            "{about}"
-        );
+        assert!(about.contains(said), "{about}");
+        assert!(about.contains("In a network split"), "{about}");
         assert_eq!(
             about.contains("multipart/form-data"),
             kind == "strong",
@@ -238,7 +233,8 @@ async fn the_wizard_makes_strong_buckets_and_registers_and_the_editor_writes_str
         .with("value", "1");
     landed(&client, new.send(&client).await).await;
     let editor = page(&client, "/data/strong/key?k=k&edit=0").await;
-    assert!(!blank.contains("value-ttl") && !editor.contains("value-ttl"));
+    assert!(!blank.contains("value-ttl"));
+    assert!(!editor.contains("value-ttl"));
     let edit = Form::find(&editor, "/key?k=k", 0).with("value", "2");
     landed(&client, edit.send(&client).await).await;
     assert_eq!(
@@ -263,7 +259,8 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     )
     .await;
     let location = made.header("location").unwrap().to_owned();
-    assert!(landed(&client, made).await.contains("New key") && location.starts_with("/data/%6eew"));
+    assert!(landed(&client, made).await.contains("New key"));
+    assert!(location.starts_with("/data/%6eew"));
     put(&client, "new", b"k", "text/plain", b"v").await;
     assert!(
         page(&client, "/data/%6eew")
@@ -293,7 +290,8 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     }
     let remove = Form::find(&about, "/remove", 0);
     let kept = remove.send(&client).await;
-    assert!(kept.status == 422 && refusal(&kept).contains("to confirm"));
+    assert!(kept.status == 422);
+    assert!(refusal(&kept).contains("to confirm"));
     let kept = Form::find(&about, "/remove", 0)
         .with("name", "s")
         .send(&client)
@@ -301,7 +299,8 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
     assert_eq!(kept.status, 422);
     assert_eq!(get(&client, "/v1/buckets/new").await.status, 200);
     let gone = landed(&client, remove.with("name", "new").send(&client).await).await;
-    assert!(gone.contains("2 buckets") && gone.contains("new and all its data are removed"));
+    assert!(gone.contains("2 buckets"));
+    assert!(gone.contains("new and all its data are removed"));
     assert_eq!(get(&client, "/data/%6eew").await.status, 404);
     for missing in [
         "/data/nope",
@@ -311,8 +310,9 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
         "/data/nope/raw?k=a",
     ] {
         let refused = get(&client, missing).await;
+        assert!(refused.status == 404, "{missing}: {}", refused.text());
         assert!(
-            refused.status == 404 && refused.text().contains("nope"),
+            refused.text().contains("nope"),
             "{missing}: {}",
             refused.text()
         );
@@ -327,12 +327,14 @@ async fn buckets_are_listed_explained_and_removed_by_their_typed_name() {
         );
     }
     let first = page(&client, "/data").await;
-    assert!(first.contains("103 buckets") && first.contains(">b099<") && !first.contains(">b100<"));
+    assert!(first.contains("103 buckets"));
+    assert!(first.contains(">b099<"));
+    assert!(!first.contains(">b100<"));
     let next = between(&first, "rel=\"next\" href=\"", "\"").unwrap();
     let second = page(&client, &unescape(next)).await;
-    assert!(
-        second.contains(">b100<") && second.contains(">s<") && !second.contains("rel=\"next\"")
-    );
+    assert!(second.contains(">b100<"));
+    assert!(second.contains(">s<"));
+    assert!(!second.contains("rel=\"next\""));
 }
 
 #[tokio::test]
@@ -496,10 +498,8 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
             .with("key", "my key/ü")
             .with("value", "{\"a\": 1}");
         let saved = landed(&client, form.send(&client).await).await;
-        assert!(
-            saved.contains("Saved") && preview(&saved) == "{\n  \"a\": 1\n}",
-            "{saved}"
-        );
+        assert!(saved.contains("Saved"), "{saved}");
+        assert!(preview(&saved) == "{\n  \"a\": 1\n}", "{saved}");
         let key = "my key/ü".as_bytes();
         assert_eq!(stored(&client, bucket, key).await.text(), "{\"a\": 1}");
         assert_eq!(
@@ -509,11 +509,8 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
 
         // A new key that is there already is not written over; what was typed is kept.
         let taken = form.with("value", "[2]").send(&client).await;
-        assert!(
-            taken.status == 409 && refusal(&taken).contains("already"),
-            "{}",
-            taken.text()
-        );
+        assert!(taken.status == 409, "{}", taken.text());
+        assert!(refusal(&taken).contains("already"), "{}", taken.text());
         assert_eq!(Form::find(taken.text(), "/new", 0).fields["value"], "[2]");
         assert_eq!(stored(&client, bucket, key).await.text(), "{\"a\": 1}");
 
@@ -547,7 +544,8 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
         );
         landed(&client, edit.with("value", "3").send(&client).await).await;
         let kept = stale.send(&client).await;
-        assert!(kept.status == 409 && kept.text().contains("Somebody changed"));
+        assert!(kept.status == 409);
+        assert!(kept.text().contains("Somebody changed"));
         let html = page(&client, &key_path(bucket, key)).await;
         let gone = landed(
             &client,
@@ -568,7 +566,8 @@ async fn a_value_is_written_read_back_edited_and_deleted_and_a_change_in_between
                 .await,
         )
         .await;
-        assert!(preview(&saved) == "4" && !saved.contains("written at the same time"));
+        assert!(preview(&saved) == "4");
+        assert!(!saved.contains("written at the same time"));
         let forged = Form::find(&saved, "/delete?k=", 0)
             .with("context", "AAAA")
             .send(&client)
@@ -597,9 +596,8 @@ async fn assert_concurrent_write_is_noticed(client: &Client, bucket: &str, key: 
     );
     let refused = late.with("value", "{\"mine\":1}").send(client).await;
     assert_eq!(refused.status, 409);
-    assert!(
-        refused.text().contains("Somebody changed this key") && preview(refused.text()) == "theirs"
-    );
+    assert!(refused.text().contains("Somebody changed this key"));
+    assert!(preview(refused.text()) == "theirs");
     assert_eq!(
         stored(client, bucket, key).await.text(),
         "theirs",
@@ -631,8 +629,9 @@ async fn what_is_typed_wrongly_comes_back_with_a_sentence() {
             .with("key", "k")
             .with("value", "{</textarea><script>\"");
         let refused = form.with(field, value).send(&client).await;
+        assert!(refused.status == 422, "{field}: {}", refused.text());
         assert!(
-            refused.status == 422 && refused.text().contains(wrong),
+            refused.text().contains(wrong),
             "{field}: {}",
             refused.text()
         );
@@ -652,7 +651,8 @@ async fn what_is_typed_wrongly_comes_back_with_a_sentence() {
         .with("value", "1")
         .send(&client)
         .await;
-    assert!(long.status == 422 && long.text().contains("1025 bytes"));
+    assert!(long.status == 422);
+    assert!(long.text().contains("1025 bytes"));
     let timed = Form::find(&blank, "/new", 0)
         .with("key", "brief")
         .with("value", "1")
@@ -717,11 +717,9 @@ async fn several_values_stand_side_by_side_until_one_is_kept_or_all_are_merged()
     // A fourth one comes while the page is open: nothing is replaced unseen.
     put(&client, "s", key, "text/plain", b"late").await;
     let refused = keep(&html, 1).send(&client).await;
-    assert!(
-        refused.status == 409
-            && refused.text().contains("Value 4")
-            && refused.text().contains("late")
-    );
+    assert!(refused.status == 409);
+    assert!(refused.text().contains("Value 4"));
+    assert!(refused.text().contains("late"));
     assert_eq!(
         stored(&client, "s", key).await.json()["siblings"]
             .as_array()
@@ -731,7 +729,8 @@ async fn several_values_stand_side_by_side_until_one_is_kept_or_all_are_merged()
     );
 
     let kept = landed(&client, keep(refused.text(), 1).send(&client).await).await;
-    assert!(preview(&kept) == "bread" && !kept.contains("Value 2"));
+    assert!(preview(&kept) == "bread");
+    assert!(!kept.contains("Value 2"));
     assert_eq!(
         stored(&client, "s", key).await.header("content-type"),
         Some("text/plain")
@@ -746,7 +745,8 @@ async fn several_values_stand_side_by_side_until_one_is_kept_or_all_are_merged()
     );
     put(&client, "s", key, "text/plain", b"late").await;
     let refused = form.with("value", "one and two").send(&client).await;
-    assert!(refused.status == 409 && refused.text().contains("late"));
+    assert!(refused.status == 409);
+    assert!(refused.text().contains("late"));
     let again = Form::find(refused.text(), "/key?k=", 0);
     assert_eq!(again.fields["value"], "one and two");
     let merged = landed(
@@ -839,10 +839,8 @@ async fn the_page_of_the_longest_key_is_as_light_as_any() {
     for what in ["", "&view=hex", "&edit=0"] {
         let html = page(&client, &format!("{}{what}", key_path("s", &key))).await;
         let bytes = weight(&client, &html).await;
-        assert!(
-            html.contains("Use it in a program") && bytes <= PAGE_BYTES_MAX,
-            "{bytes} bytes"
-        );
+        assert!(html.contains("Use it in a program"), "{bytes} bytes");
+        assert!(bytes <= PAGE_BYTES_MAX, "{bytes} bytes");
     }
     let many: Vec<String> = (0..63)
         .map(|number| format!("value {number} {}", "<".repeat(3000)))
@@ -856,7 +854,8 @@ async fn the_page_of_the_longest_key_is_as_light_as_any() {
     all_values_seen(&client, format!("{}&edit=7", key_path("s", &key)), 64).await;
     let html = page(&client, &format!("{}&from=60", key_path("s", &key))).await;
     let kept = landed(&client, keep(&html, 60).send(&client).await).await;
-    assert!(preview(&kept).starts_with("value ") && !kept.contains("Value 2"));
+    assert!(preview(&kept).starts_with("value "));
+    assert!(!kept.contains("Value 2"));
 }
 
 #[tokio::test]
@@ -951,7 +950,8 @@ async fn every_value_is_shown_by_its_type_and_none_is_run() {
             "{content_type}: {html}"
         );
         assert_eq!(preview(&html), seen, "{content_type}");
-        assert!(!html.contains("alert(1)</script>") && !html.contains("<svg onload"));
+        assert!(!html.contains("alert(1)</script>"));
+        assert!(!html.contains("<svg onload"));
         let hex = preview(&page(&client, &format!("{}&view=hex", key_path("l", b"v"))).await);
         assert!(hex.starts_with("00000000  "), "{hex}");
         let raw = get(&client, "/data/l/raw?k=v&sibling=0").await;
@@ -1004,11 +1004,8 @@ async fn every_value_is_shown_by_its_type_and_none_is_run() {
     ] {
         put(&client, "l", b"big", "application/json", &large).await;
         let html = page(&client, &key_path("l", b"big")).await;
-        assert!(
-            html.contains("Only the beginning") && html.len() < 150 * 1024,
-            "{} bytes",
-            html.len()
-        );
+        assert!(html.contains("Only the beginning"), "{} bytes", html.len());
+        assert!(html.len() < 150 * 1024, "{} bytes", html.len());
     }
 }
 
@@ -1052,21 +1049,21 @@ async fn nothing_that_is_stored_becomes_markup() {
     ] {
         let reply = get(&client, &path).await;
         let html = reply.text();
-        assert!(
-            !html.contains("<script>") && !html.contains("<img src=x"),
-            "{path}: {html}"
-        );
+        assert!(!html.contains("<script>"), "{path}: {html}");
+        assert!(!html.contains("<img src=x"), "{path}: {html}");
         assert!(!html.contains("onerror=alert(1)>"), "{path}: {html}");
         assert!(!html.contains(">49<"), "{path}");
         let csp = reply.header("content-security-policy").unwrap();
-        assert!(
-            csp.contains("default-src 'none'") && !csp.contains("unsafe"),
-            "{csp}"
-        );
+        assert!(csp.contains("default-src 'none'"), "{csp}");
+        assert!(!csp.contains("unsafe"), "{csp}");
     }
     let listed = page(&client, "/data/s").await;
     assert!(
-        listed.contains("\\u{202e}") && !listed.contains('\u{202e}'),
+        listed.contains("\\u{202e}"),
+        "what turns text around is seen, not obeyed"
+    );
+    assert!(
+        !listed.contains('\u{202e}'),
         "what turns text around is seen, not obeyed"
     );
 }
@@ -1165,10 +1162,8 @@ async fn code_for_a_long_key_works_with_the_line_before_it() {
 
 fn printed(output: &Output, expected: &str) {
     let out = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && out.contains(expected),
-        "{expected} in {output:?}"
-    );
+    assert!(output.status.success(), "{expected} in {output:?}");
+    assert!(out.contains(expected), "{expected} in {output:?}");
 }
 
 #[tokio::test]
@@ -1203,7 +1198,8 @@ async fn code_for_a_key_works_as_it_is_pasted_whatever_the_key() {
             let read = pasted(&html, &format!("{language}-read"));
             let write = pasted(&html, &format!("{language}-write"));
             if dots && language == "javascript" {
-                assert!(read.starts_with("//") && write.starts_with("//"));
+                assert!(read.starts_with("//"));
+                assert!(write.starts_with("//"));
                 continue;
             }
             printed(&run(language, &read), "before");
@@ -1367,15 +1363,17 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
             .contains("0 written, 28,298 were there already")
     );
     let listed = keys_of(&page(&client, "/data/l?prefix=EDD").await);
+    assert!(listed.contains(&b"EDDF".to_vec()), "{listed:?}");
     assert!(
-        listed.contains(&b"EDDF".to_vec()) && listed.iter().all(|key| key.starts_with(b"EDD")),
+        listed.iter().all(|key| key.starts_with(b"EDD")),
         "{listed:?}"
     );
 
     let broken = b"{\"id\":\"a\"}\nnot json\n{\"id\":\"c<script>\"}\n";
     let partly = upload(&client, "/data/s/import", "id", "rows.ndjson", broken).await;
+    assert!(partly.status == 200, "{}", partly.text());
     assert!(
-        partly.status == 200 && partly.text().contains("<strong>1 rejected</strong>"),
+        partly.text().contains("<strong>1 rejected</strong>"),
         "{}",
         partly.text()
     );
@@ -1393,10 +1391,8 @@ async fn a_file_is_imported_from_the_page_and_its_mistakes_are_named() {
         .next()
         .unwrap();
     let errors = call(&client, "GET", errors, &[], "").await;
-    assert!(
-        errors.text().contains("2,2,\"not JSON: ") && errors.text().ends_with("\"not json\"\r\n"),
-        "{errors:?}"
-    );
+    assert!(errors.text().contains("2,2,\"not JSON: "), "{errors:?}");
+    assert!(errors.text().ends_with("\"not json\"\r\n"), "{errors:?}");
     assert_bad_uploads_are_refused(&client).await;
 }
 
@@ -1407,8 +1403,9 @@ async fn assert_bad_uploads_are_refused(client: &Client) {
         ("nope", "rows.csv", b"a,b\n1,2\n", "nope"),
     ] {
         let refused = upload(client, "/data/s/import", key, name, file).await;
+        assert!(refused.status == 422, "{wrong}: {}", refused.text());
         assert!(
-            refused.status == 422 && refused.text().contains(wrong),
+            refused.text().contains(wrong),
             "{wrong}: {}",
             refused.text()
         );
@@ -1437,7 +1434,13 @@ async fn assert_bad_uploads_are_refused(client: &Client) {
     let headers = [("content-type", "multipart/form-data; boundary=Xx")];
     let refused = call(client, "POST", "/data/s/import", &headers, &cut[..]).await;
     assert!(
-        refused.status >= 400 && refused.text().contains("ends too early"),
+        refused.status >= 400,
+        "{}: {}",
+        refused.status,
+        refused.text()
+    );
+    assert!(
+        refused.text().contains("ends too early"),
         "{}: {}",
         refused.status,
         refused.text()

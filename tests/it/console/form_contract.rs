@@ -136,7 +136,12 @@ async fn a_refusal_keeps_all_fields_but_secrets() {
 
     assert!(faults.is_empty(), "{}", faults.join("\n"));
     assert!(
-        forms.len() >= 50 && refused.len() >= 20,
+        forms.len() >= 50,
+        "{} forms, refused: {refused:?}",
+        forms.len()
+    );
+    assert!(
+        refused.len() >= 20,
         "{} forms, refused: {refused:?}",
         forms.len()
     );

@@ -226,7 +226,8 @@ async fn a_bucket_of_objects_leads_to_their_methods() {
         &keys,
         &["holds the app’s objects", "href=\"/application/objects\""],
     );
-    assert!(!keys.contains("New key") && !keys.contains("delete-keys"));
+    assert!(!keys.contains("New key"));
+    assert!(!keys.contains("delete-keys"));
 
     let key = ann.page("/data/counters/key?k=a").await;
     assert_says(&key, &["holds the app’s objects", "Repair by hand"]);

@@ -105,15 +105,10 @@ async fn repeats_are_folded_and_a_bar_links_to_its_lines() {
         .map(|row| row.contains("2 times since"))
         .collect();
     assert_eq!(folded, [false, false, true, false], "{html}");
-    assert!(
-        html.contains("5 lines from") && !html.contains("not counted"),
-        "{html}"
-    );
-    assert!(
-        html.contains("ends at <time datetime=\"2031-")
-            && html.contains("until=<time datetime=\"2032-"),
-        "{html}"
-    );
+    assert!(html.contains("5 lines from"), "{html}");
+    assert!(!html.contains("not counted"), "{html}");
+    assert!(html.contains("ends at <time datetime=\"2031-"), "{html}");
+    assert!(html.contains("until=<time datetime=\"2032-"), "{html}");
 
     let (visible, more) = html.split_once("<details id=\"filters\"").unwrap();
     for (part, name) in [
@@ -202,7 +197,8 @@ async fn a_long_log_is_counted_in_part_and_paged_without_a_gap() {
         (rows(&html)[99], "pair=500<"),
         (rows(&earlier)[0], "pair=499<"),
     ] {
-        assert!(row.contains(pair) && row.contains("2 times"), "{row}");
+        assert!(row.contains(pair), "{row}");
+        assert!(row.contains("2 times"), "{row}");
     }
 }
 
@@ -236,12 +232,9 @@ async fn a_failure_that_three_machines_log_is_shown_once() {
     let [row] = rows(&html)[..] else {
         panic!("{html}")
     };
-    assert!(
-        row.contains("<bdi>panic: a drill")
-            && row.contains("/logs?node=2")
-            && !row.contains("tag repeats"),
-        "{row}"
-    );
+    assert!(row.contains("<bdi>panic: a drill"), "{row}");
+    assert!(row.contains("/logs?node=2"), "{row}");
+    assert!(!row.contains("tag repeats"), "{row}");
 
     let crashes = page("/crashes").await;
     assert!(

@@ -140,9 +140,9 @@ async fn every_page_is_locked_down_and_light() {
         ] {
             assert!(policy.contains(word), "{path}: {policy}");
         }
+        assert!(!policy.contains("unsafe"), "{policy}");
         assert!(
-            !policy.contains("unsafe")
-                && policy.contains("frame-ancestors 'none'; base-uri 'none'"),
+            policy.contains("frame-ancestors 'none'; base-uri 'none'"),
             "{policy}"
         );
         for (name, value) in [
@@ -171,10 +171,8 @@ async fn every_page_is_locked_down_and_light() {
         }
         // The manual loads no script.
         let bytes_min = if path == "/manual/" { 30_000 } else { 60_000 };
-        assert!(
-            bytes > bytes_min && bytes <= PAGE_BYTES_MAX,
-            "{path} weighs {bytes} bytes"
-        );
+        assert!(bytes > bytes_min, "{path} weighs {bytes} bytes");
+        assert!(bytes <= PAGE_BYTES_MAX, "{path} weighs {bytes} bytes");
     }
 }
 
@@ -269,7 +267,11 @@ async fn assets_are_kept_for_ever_under_an_address_that_names_their_content() {
         .output()
         .unwrap();
     assert!(
-        unpacked.status.success() && unpacked.stdout == plain.body,
+        unpacked.status.success(),
+        "the packed file is that of another release"
+    );
+    assert!(
+        unpacked.stdout == plain.body,
         "the packed file is that of another release"
     );
     assert_eq!(
@@ -325,20 +327,17 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
     ];
     let wrong = browser.post("/claim", &first).await;
     assert_eq!(wrong.status, 403);
-    assert!(
-        wrong.text().contains("This code is not right") && wrong.text().contains("value=\"ann\"")
-    );
+    assert!(wrong.text().contains("This code is not right"));
+    assert!(wrong.text().contains("value=\"ann\""));
     let differ = browser
         .post(
             "/claim",
             &[("code", code), ("name", "ann"), ("password", PASSWORD)],
         )
         .await;
-    assert!(
-        differ.status == 422
-            && differ.text().contains("are not the same")
-            && !differ.text().contains(PASSWORD)
-    );
+    assert!(differ.status == 422);
+    assert!(differ.text().contains("are not the same"));
+    assert!(!differ.text().contains(PASSWORD));
     let claim = [
         ("code", code),
         ("name", "ann"),
@@ -351,10 +350,8 @@ async fn the_first_run_the_sign_in_and_the_way_out_need_no_script() {
         (303, Some("/"))
     );
     let cookie = claimed.header("set-cookie").unwrap();
-    assert!(
-        cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict"),
-        "{cookie}"
-    );
+    assert!(cookie.contains("HttpOnly"), "{cookie}");
+    assert!(cookie.contains("SameSite=Strict"), "{cookie}");
     browser.keep_cookie(&claimed);
     assert!(browser.page("/").await.contains("ann"));
     assert_eq!(
@@ -384,7 +381,8 @@ async fn assert_sign_in_form_is_guarded(browser: &Browser) {
         )
         .await;
     assert_eq!(wrong.status, 403);
-    assert!(wrong.text().contains("value=\"ann\"") && wrong.text().contains("value=\"/data\""));
+    assert!(wrong.text().contains("value=\"ann\""));
+    assert!(wrong.text().contains("value=\"/data\""));
     for (next, to) in [
         ("/data?prefix=a", "/data?prefix=a"),
         ("//evil.example", "/"),
@@ -429,21 +427,16 @@ async fn users_are_added_changed_and_removed_by_forms() {
         added.text()
     );
     let page = ann.page("/settings/users/bob%20b?done=added").await;
-    assert!(
-        page.contains("The user is added.") && page.contains("value=\"operate\" checked"),
-        "{page}"
-    );
+    assert!(page.contains("The user is added."), "{page}");
+    assert!(page.contains("value=\"operate\" checked"), "{page}");
     assert_bad_users_are_refused(&ann, &bob).await;
     let user = Browser::signed_in(&node, "carl", &["data"]).await;
     assert_eq!(user.get("/").await.status, 200);
     let refused = user.get("/settings/users").await;
     let text = refused.text();
-    assert!(
-        refused.status == 403
-            && text.contains("You are not allowed to do this")
-            && text.contains("Sign out"),
-        "{text}"
-    );
+    assert!(refused.status == 403, "{text}");
+    assert!(text.contains("You are not allowed to do this"), "{text}");
+    assert!(text.contains("Sign out"), "{text}");
     let scopes = ann
         .post("/settings/users/carl/scopes", &[("scope", "admin")])
         .await;
@@ -496,12 +489,9 @@ async fn users_are_added_changed_and_removed_by_forms() {
     );
     assert_eq!(ann.get("/settings/users/carl").await.status, 404);
     let audit = ann.page("/settings/audit").await;
-    assert!(
-        audit.contains("No entry was changed")
-            && audit.contains("carl")
-            && audit.contains("127.0.0.1"),
-        "{audit}"
-    );
+    assert!(audit.contains("No entry was changed"), "{audit}");
+    assert!(audit.contains("carl"), "{audit}");
+    assert!(audit.contains("127.0.0.1"), "{audit}");
 }
 
 async fn assert_bad_users_are_refused(ann: &Browser, bob: &[(&str, &str)]) {
@@ -525,8 +515,9 @@ async fn assert_bad_users_are_refused(ann: &Browser, bob: &[(&str, &str)]) {
         ),
     ] {
         let refused = ann.post("/settings/users", fields).await;
+        assert!(refused.status == status, "{}", refused.text());
         assert!(
-            refused.status == status && refused.text().contains("role=\"alert\""),
+            refused.text().contains("role=\"alert\""),
             "{}",
             refused.text()
         );
@@ -572,19 +563,15 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
         ] {
             let refused = here.post("/settings/password", &fields).await;
             let text = refused.text();
-            assert!(
-                refused.status == status && text.contains("role=\"alert\""),
-                "{status}: {refused:?}"
-            );
+            assert!(refused.status == status, "{status}: {refused:?}");
+            assert!(text.contains("role=\"alert\""), "{status}: {refused:?}");
             assert!(
                 text.to_lowercase().contains(&says.to_lowercase()),
                 "{says} not in {text}"
             );
-            assert!(
-                !text.contains(fresh)
-                    && !text.contains(PASSWORD)
-                    && refused.header("set-cookie").is_none()
-            );
+            assert!(!text.contains(fresh));
+            assert!(!text.contains(PASSWORD));
+            assert!(refused.header("set-cookie").is_none());
         }
         let changed = here
             .post("/settings/password", &fields(PASSWORD, fresh, fresh))
@@ -623,18 +610,17 @@ async fn everyone_who_is_signed_in_changes_their_own_password() {
     }
     let admin = node.client("ops", &["admin"]).await;
     let page = call(&admin, "GET", "/settings/password", &[HTML], "").await;
+    assert!(page.status == 200, "{page:?}");
     assert!(
-        page.status == 200 && page.text().contains("a token, which has no password"),
+        page.text().contains("a token, which has no password"),
         "{page:?}"
     );
 }
 
 async fn assert_password_page_fits_scope(browser: &Browser, scope: &str) {
     let page = browser.page("/settings/password").await;
-    assert!(
-        page.contains("Current password") && page.contains("Sign out"),
-        "{page}"
-    );
+    assert!(page.contains("Current password"), "{page}");
+    assert!(page.contains("Sign out"), "{page}");
     // Who may not see how the node runs does not learn it here either.
     assert_eq!(
         page.contains("Cannot lose a machine now"),
@@ -739,13 +725,11 @@ async fn a_token_shows_its_secret_once_and_works_until_it_is_removed() {
         200
     );
     let list = ann.page("/settings/tokens").await;
-    assert!(list.contains("fleet") && !list.contains(&secret));
+    assert!(list.contains("fleet"));
+    assert!(!list.contains(&secret));
     let twice = ann.post("/settings/tokens", &fields).await;
-    assert!(
-        twice.status == 409 && twice.text().contains("value=\"fleet\""),
-        "{}",
-        twice.text()
-    );
+    assert!(twice.status == 409, "{}", twice.text());
+    assert!(twice.text().contains("value=\"fleet\""), "{}", twice.text());
     let page = list
         .split("href=\"/settings/tokens/")
         .nth(1)
@@ -799,10 +783,8 @@ async fn hostile_text_stays_text() {
         ] {
             let reply = ann.post(path, fields).await;
             let html = reply.text();
-            assert!(
-                !html.contains("<img") && !html.contains("<script>"),
-                "{path}: {html}"
-            );
+            assert!(!html.contains("<img"), "{path}: {html}");
+            assert!(!html.contains("<script>"), "{path}: {html}");
             assert_nothing_inline(path, html);
         }
         let reply = ann
@@ -815,10 +797,8 @@ async fn hostile_text_stays_text() {
     }
     // A failed sign-in's name is in the audit.
     let audit = ann.page("/settings/audit").await;
-    assert!(
-        !audit.contains("<img") && !audit.contains("<script>alert"),
-        "{audit}"
-    );
+    assert!(!audit.contains("<img"), "{audit}");
+    assert!(!audit.contains("<script>alert"), "{audit}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -827,10 +807,8 @@ async fn what_if_answers_what_an_address_asks_and_refuses_what_is_no_question() 
     let node = start(&dir).await;
     let ann = Browser::signed_in(&node, "ann", &["support"]).await;
     let page = ann.page("/ring?if=added&zone=b&share=100").await;
-    assert!(
-        page.contains("1 before, 2 after") && page.contains("<dd>no machine</dd>"),
-        "{page}"
-    );
+    assert!(page.contains("1 before, 2 after"), "{page}");
+    assert!(page.contains("<dd>no machine</dd>"), "{page}");
     assert!(
         ann.page("/ring?if=lost&machine=1")
             .await
@@ -902,18 +880,12 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     assert_eq!(stream.head.headers["content-type"], "text/event-stream");
     let mut text = String::new();
     until_it_says(&mut stream, &mut text, "event: beat").await;
-    assert!(
-        text.starts_with("retry: ") && text.contains("\nid: "),
-        "{text}"
-    );
-    assert!(
-        text.contains("event: frame") && text.contains("Cannot lose a machine now"),
-        "{text}"
-    );
-    assert!(
-        text.contains("event: main") && text.contains("Mean latency"),
-        "{text}"
-    );
+    assert!(text.starts_with("retry: "), "{text}");
+    assert!(text.contains("\nid: "), "{text}");
+    assert!(text.contains("event: frame"), "{text}");
+    assert!(text.contains("Cannot lose a machine now"), "{text}");
+    assert!(text.contains("event: main"), "{text}");
+    assert!(text.contains("Mean latency"), "{text}");
     // The next heartbeat comes by itself.
     let begun = std::time::Instant::now();
     text.clear();
@@ -1037,9 +1009,7 @@ async fn the_token_form_offers_the_buckets_and_warns_of_a_missing_one() {
     ];
     let made = ann.post("/settings/tokens", &fields).await;
     let html = made.text();
-    assert!(
-        html.contains("id=\"secret\"") && html.contains("no bucket <code>airport</code>"),
-        "{html}"
-    );
+    assert!(html.contains("id=\"secret\""), "{html}");
+    assert!(html.contains("no bucket <code>airport</code>"), "{html}");
     assert!(!html.contains("no bucket <code>airports</code>"), "{html}");
 }

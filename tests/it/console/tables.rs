@@ -354,7 +354,8 @@ async fn a_fleet_lists_present_and_departed_devices_and_each_shows_its_values_an
             "Cannot read|gone/m1/",
         ],
     );
-    assert!(!device.contains("not its own") && !device.contains("Departed"));
+    assert!(!device.contains("not its own"));
+    assert!(!device.contains("Departed"));
     shows(&page(&person, "/queues").await, &["|jobs|"]);
 
     let departed = page(&owner, "/presence?only=departed").await;

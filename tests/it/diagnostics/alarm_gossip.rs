@@ -178,10 +178,8 @@ async fn a_control_socket_that_cannot_be_made_is_told_on_the_other_machines() {
     .await;
     let cause = all["alarm"]["cause"].as_str().unwrap();
     assert_eq!(all["told_by"], json!([NUMBER]));
-    assert!(
-        cause.contains("no local control socket") && cause.contains("ctl.sock: "),
-        "{all:#}"
-    );
+    assert!(cause.contains("no local control socket"), "{all:#}");
+    assert!(cause.contains("ctl.sock: "), "{all:#}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,14 +208,12 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
     .await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
     assert!(
-        cause.starts_with("Machine `n2`: In the last minute ")
-            && cause.contains("with `no_such_bucket`"),
+        cause.starts_with("Machine `n2`: In the last minute "),
         "{cause}"
     );
-    assert!(
-        cause.contains("meters") && cause.contains("most of these from 127.0.0.1"),
-        "{cause}"
-    );
+    assert!(cause.contains("with `no_such_bucket`"), "{cause}");
+    assert!(cause.contains("meters"), "{cause}");
+    assert!(cause.contains("most of these from 127.0.0.1"), "{cause}");
     let cause = eventually("the list has it with the order", async || {
         let all = entries(&cluster.client(0), "since=1h").await?;
         let raised = all

@@ -90,17 +90,13 @@ async fn a_bundle_has_everything_that_is_declared_and_no_secret() {
             .iter()
             .any(|(_, bytes)| String::from_utf8_lossy(bytes).contains(name))
     };
-    assert!(
-        named("zacharias") && named("line-three"),
-        "there is no name to hide"
-    );
+    assert!(named("zacharias"), "there is no name to hide");
+    assert!(named("line-three"), "there is no name to hide");
     let (made, files) = unpacked(&node, json!({ "hide_names": true })).await;
     for (path, bytes) in &files {
         let text = String::from_utf8_lossy(bytes);
-        assert!(
-            !text.contains("zacharias") && !text.contains("line-three"),
-            "a name is in {path}"
-        );
+        assert!(!text.contains("zacharias"), "a name is in {path}");
+        assert!(!text.contains("line-three"), "a name is in {path}");
     }
     assert!(
         made["names"]
@@ -252,10 +248,8 @@ async fn of_secrets_in_many_places_none_is_in_a_bundle_or_in_the_configuration_t
         assert_eq!(found, None, "{path} of {made}");
     }
     let inside = call(&owner, "GET", "/v1/members/1/inside", &[], "").await;
-    assert!(
-        inside.text().contains("update_proxy") && !inside.text().contains("S3cret"),
-        "{inside:?}"
-    );
+    assert!(inside.text().contains("update_proxy"), "{inside:?}");
+    assert!(!inside.text().contains("S3cret"), "{inside:?}");
 }
 
 #[tokio::test]
@@ -302,18 +296,14 @@ async fn a_command_makes_a_bundle_that_another_one_opens() {
     let opened = ringfort_in(dir.path(), &["bundle", "open", "b.zip"]);
     assert_eq!(opened.code, 0, "{opened:?}");
     let report = std::fs::read_to_string(dir.path().join(opened.out.trim())).unwrap();
-    assert!(
-        report.contains("What is wrong") && report.contains("Log of all machines"),
-        "{report}"
-    );
+    assert!(report.contains("What is wrong"), "{report}");
+    assert!(report.contains("Log of all machines"), "{report}");
     let mut bytes = std::fs::read(dir.path().join("b.zip")).unwrap();
     bytes.truncate(bytes.len() / 2);
     std::fs::write(dir.path().join("half.zip"), bytes).unwrap();
     let refused = ringfort_in(dir.path(), &["bundle", "open", "half.zip"]);
-    assert!(
-        refused.code == 65 && refused.err.contains("no whole bundle"),
-        "{refused:?}"
-    );
+    assert!(refused.code == 65, "{refused:?}");
+    assert!(refused.err.contains("no whole bundle"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -347,8 +337,6 @@ async fn a_crash_report_does_not_carry_the_code_for_the_first_user() {
             .unwrap()
             .1,
     );
-    assert!(
-        crashes.contains("enter the code") && !crashes.contains(&code),
-        "{code} in {crashes}"
-    );
+    assert!(crashes.contains("enter the code"), "{code} in {crashes}");
+    assert!(!crashes.contains(&code), "{code} in {crashes}");
 }

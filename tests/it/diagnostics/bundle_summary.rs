@@ -88,9 +88,9 @@ mod root {
             .iter()
             .find(|file| file["path"] == "data/log.json")
             .unwrap();
+        assert!(log["source"] == "all machines", "{log}");
         assert!(
-            log["source"] == "all machines"
-                && log["missing"].as_str().unwrap().starts_with("machine 2"),
+            log["missing"].as_str().unwrap().starts_with("machine 2"),
             "{log}"
         );
     }

@@ -45,12 +45,9 @@ async fn report(node: &Node) -> (String, Vec<String>) {
     let files = unpacked(node, json!({})).await.1;
     for (name, bytes) in &files {
         let text = String::from_utf8_lossy(bytes);
-        assert!(
-            !text.contains("s3cret")
-                && !text.contains("pl4nted")
-                && !text.contains("[not declared]"),
-            "in {name}"
-        );
+        assert!(!text.contains("s3cret"), "in {name}");
+        assert!(!text.contains("pl4nted"), "in {name}");
+        assert!(!text.contains("[not declared]"), "in {name}");
     }
 
     let page = String::from_utf8_lossy(
@@ -134,10 +131,8 @@ async fn a_refusing_server_and_a_broken_document_are_two_findings_with_their_eff
     );
 
     let (section, problems) = report(&node).await;
-    assert!(
-        problems[0].contains("document `tariff`.</h3>") && !problems[0].contains("`erp`"),
-        "{section}"
-    );
+    assert!(problems[0].contains("document `tariff`.</h3>"), "{section}");
+    assert!(!problems[0].contains("`erp`"), "{section}");
     assert!(problems[1].contains("<h3>Outgoing calls"), "{section}");
 }
 
@@ -187,10 +182,8 @@ async fn a_sink_whose_receiver_has_moved_is_a_problem_with_its_error() {
     };
     eventually_within(Duration::from_secs(120), "the cause", is_degraded).await;
     let (section, problems) = report(&node).await;
-    assert!(
-        problems[0].contains("sink `warehouse`") && problems[0].contains("301"),
-        "{section}"
-    );
+    assert!(problems[0].contains("sink `warehouse`"), "{section}");
+    assert!(problems[0].contains("301"), "{section}");
 }
 
 #[tokio::test]
@@ -229,8 +222,9 @@ async fn a_program_that_replaces_the_file_of_a_fleet_is_among_the_latest_changes
     })
     .await;
     let (section, _) = report(&node).await;
+    assert!(section.contains(entry), "{section}");
     assert!(
-        section.contains(entry) && section.matches("replaces a file of 2.0 KiB").count() == 1,
+        section.matches("replaces a file of 2.0 KiB").count() == 1,
         "{section}"
     );
 }

@@ -251,12 +251,12 @@ async fn a_stopped_worker_is_left_alone_and_a_killed_group_is_told_of_at_the_nex
         Some(serde_json::from_slice::<Value>(&std::fs::read(path).unwrap()).unwrap())
     })
     .await;
+    assert!(report["kind"] == "power", "{report:#}");
     assert!(
-        report["kind"] == "power"
-            && report["reason"]
-                .as_str()
-                .unwrap()
-                .contains("killed at once"),
+        report["reason"]
+            .as_str()
+            .unwrap()
+            .contains("killed at once"),
         "{report:#}"
     );
     eventually(
@@ -334,11 +334,8 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
     })
     .await;
     println!("after {:?}: {reason}", killed.elapsed());
-    assert!(
-        reason.starts_with("vanished without a word")
-            && reason.contains("the last news of it came at"),
-        "{reason}"
-    );
+    assert!(reason.starts_with("vanished without a word"), "{reason}");
+    assert!(reason.contains("the last news of it came at"), "{reason}");
     assert_speed(
         killed.elapsed() < Duration::from_secs(6),
         format!("{:?}", killed.elapsed()),
@@ -356,10 +353,8 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
         )
         .await
         .json();
-        assert!(
-            report["kind"] == "signal" && report["node"] == NUMBER,
-            "{report:#}"
-        );
+        assert!(report["kind"] == "signal", "{report:#}");
+        assert!(report["node"] == NUMBER, "{report:#}");
     }
     let missing = call(
         &client,
@@ -375,18 +370,16 @@ async fn a_group_that_is_killed_with_its_data_has_vanished_and_its_reports_are_r
         &["crashes", "show", &id, "--url", &cluster.urls()[0]],
     );
     let shown = ended_with_token(shown, cluster.token());
-    assert!(
-        shown.code == 0
-            && shown.out.contains("SIGSEGV")
-            && shown.out.contains("Last lines of its log"),
-        "{shown:?}"
-    );
+    assert!(shown.code == 0, "{shown:?}");
+    assert!(shown.out.contains("SIGSEGV"), "{shown:?}");
+    assert!(shown.out.contains("Last lines of its log"), "{shown:?}");
     let listed = command(
         cluster.dir.path(),
         &["crashes", "--url", &cluster.urls()[2]],
     );
     let listed = ended_with_token(listed, cluster.token());
-    assert!(listed.code == 0 && listed.out.contains(&id), "{listed:?}");
+    assert!(listed.code == 0, "{listed:?}");
+    assert!(listed.out.contains(&id), "{listed:?}");
 }
 
 fn ended_with_token(mut command: Command, token: &str) -> Ended {
@@ -465,10 +458,9 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
         "--since",
         "2026-11-01",
     ]);
-    assert!(
-        listed.code == 0 && listed.out.contains(&journal) && !listed.out.contains(&repair),
-        "{listed:?}"
-    );
+    assert!(listed.code == 0, "{listed:?}");
+    assert!(listed.out.contains(&journal), "{listed:?}");
+    assert!(!listed.out.contains(&repair), "{listed:?}");
     let listed = run(&[
         "list",
         "--text",
@@ -492,24 +484,21 @@ async fn reports_are_found_by_what_they_say_over_http_at_a_terminal_and_on_a_pag
     let page = sam
         .page("/crashes?regex=(journal%7Crepair)%20took&kind=panic")
         .await;
-    assert!(
-        page.contains(&journal) && page.contains(&repair) && !page.contains(&peer),
-        "{page}"
-    );
-    assert!(
-        page.contains("value=\"(journal|repair) took\"") && !page.contains("<b>bold"),
-        "{page}"
-    );
+    assert!(page.contains(&journal), "{page}");
+    assert!(page.contains(&repair), "{page}");
+    assert!(!page.contains(&peer), "{page}");
+    assert!(page.contains("value=\"(journal|repair) took\""), "{page}");
+    assert!(!page.contains("<b>bold"), "{page}");
     assert!(
         page.contains("data-stream=\"/live?page=%2Fcrashes"),
         "{page}"
     );
     let page = sam.page("/crashes?regex=(").await;
     assert!(
-        page.contains("<code>regex</code> is not an expression")
-            && !page.contains("data-follows-stream"),
+        page.contains("<code>regex</code> is not an expression"),
         "{page}"
     );
+    assert!(!page.contains("data-follows-stream"), "{page}");
     assert_eq!(sam.get("/crashes?q=1").await.status, 400);
 }
 
@@ -595,10 +584,8 @@ async fn a_crash_appears_on_the_open_page_that_it_fits() {
     let mut other = ann.stream(&live("/crashes?kind=oom")).await;
     let mut text = String::new();
     until_it_says(&mut fits, &mut text, "event: beat").await;
-    assert!(
-        text.contains("event: main") && text.contains("No crash report matches"),
-        "{text}"
-    );
+    assert!(text.contains("event: main"), "{text}");
+    assert!(text.contains("No crash report matches"), "{text}");
     std::fs::write(&file, "panic-task").unwrap();
     text.clear();
     until_it_says(&mut fits, &mut text, "a drill made this task panic").await;
@@ -685,10 +672,8 @@ mod root {
         others.end().await;
         let panicked = reports(&cluster.data(0)).swap_remove(0).1;
         let names = panicked["backtrace"].to_string();
-        assert!(
-            names.contains("ringfort::") && panicked["task"] == "request",
-            "{panicked:#}"
-        );
+        assert!(names.contains("ringfort::"), "{panicked:#}");
+        assert!(panicked["task"] == "request", "{panicked:#}");
         let stuck = reports(&cluster.data(0))
             .into_iter()
             .find(|(_, report, _)| report["kind"] == "watchdog")

@@ -87,10 +87,8 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
         .unwrap();
     let node = Node::start(&node.data).await;
     let text = bundle_text(&node, json!({})).await;
-    assert!(
-        text.contains("34 with `no_such_bucket`.")
-            && text.contains("pasted [masked token] by mistake")
-    );
+    assert!(text.contains("34 with `no_such_bucket`."));
+    assert!(text.contains("pasted [masked token] by mistake"));
     assert!(!text.contains(&token));
     assert_nowhere(&node, "s3cret").await;
 }
@@ -228,8 +226,9 @@ async fn keys_and_values_cannot_control_a_terminal_and_stay_exact_for_programs()
             .args(words)
             .env_remove("RINGFORT_URL");
         let shown = run(terminal).out;
+        assert!(shown.contains("a\\u001b[2J"), "{shown:?}");
         assert!(
-            shown.contains("a\\u001b[2J") && !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']),
+            !shown.contains(['\u{1b}', '\u{9b}', '\u{202e}']),
             "{shown:?}"
         );
     }

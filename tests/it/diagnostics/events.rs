@@ -71,7 +71,8 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
     let mut nodes = cluster(dir.path(), 3).await;
     owned_by(&nodes[0], &[1, 2, 3]).await;
     let (missed, grown) = kept(&nodes[0], None).await;
-    assert!(!missed && is(&grown[0], "node_started", 1), "{grown:?}");
+    assert!(!missed, "{grown:?}");
+    assert!(is(&grown[0], "node_started", 1), "{grown:?}");
     for (kind, node) in [
         ("member_joined", 2),
         ("member_up", 2),
@@ -87,10 +88,8 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
         .iter()
         .map(|event| event["kind"].as_str().unwrap())
         .collect();
-    assert!(
-        kinds.contains(&"layout_committed") && kinds.contains(&"layout_at_rest"),
-        "{kinds:?}"
-    );
+    assert!(kinds.contains(&"layout_committed"), "{kinds:?}");
+    assert!(kinds.contains(&"layout_at_rest"), "{kinds:?}");
 
     let observer = nodes[0].client("observer", &["support"]).await;
     let last = grown.last().unwrap()["id"].as_str().unwrap().to_owned();
@@ -106,10 +105,8 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
     let drained = call(&nodes[1].owner(), "POST", "/v1/members/n2/drain", &[], wish).await;
     assert_eq!(drained.status, 200);
     let said = hears(&mut stream, "member_drained").await;
-    assert!(
-        said.contains("sends devices away: “a disk") && !said.contains("node_started"),
-        "{said}"
-    );
+    assert!(said.contains("sends devices away: “a disk"), "{said}");
+    assert!(!said.contains("node_started"), "{said}");
     nodes[2].kill();
     let said = hears(&mut stream, "event: alarm_raised").await;
     assert!(said.contains("event: member_down"), "{said}");
@@ -132,12 +129,12 @@ async fn every_node_tells_of_drains_and_losses_and_whoever_comes_back_misses_not
     // that it is another's.
     let (_, all) = kept(&nodes[0], None).await;
     let (missed, rest) = kept(&nodes[0], Some(&last)).await;
-    assert!(
-        !missed && all.ends_with(&rest) && rest.len() == all.len() - grown.len(),
-        "{rest:?}"
-    );
+    assert!(!missed, "{rest:?}");
+    assert!(all.ends_with(&rest), "{rest:?}");
+    assert!(rest.len() == all.len() - grown.len(), "{rest:?}");
     let (missed, other) = kept(&nodes[1], Some(&last)).await;
-    assert!(missed && is(&other[0], "node_started", 2));
+    assert!(missed);
+    assert!(is(&other[0], "node_started", 2));
     assert!(kept(&nodes[0], Some("what is this")).await.0);
     assert_eq!(
         call(&nodes[0].owner(), "GET", "/v1/events?follow=maybe", &[], "")
@@ -193,12 +190,12 @@ async fn at_a_terminal_events_are_lines_and_follow_over_a_restart() {
         // The last one of the old life, where there was time for it.
         missed = next();
     }
+    assert!(missed["id"].is_null(), "{missed}");
     assert!(
-        missed["id"].is_null()
-            && missed["text"]
-                .as_str()
-                .unwrap()
-                .contains("before a restart"),
+        missed["text"]
+            .as_str()
+            .unwrap()
+            .contains("before a restart"),
         "{missed}"
     );
     let began = next();

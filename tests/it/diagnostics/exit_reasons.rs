@@ -34,10 +34,8 @@ async fn a_port_that_is_taken_is_named_in_the_report_on_another_node() {
     })
     .await;
     let told = reason(&report);
-    assert!(
-        told.contains("exit status 75") && told.contains(&address),
-        "{told}"
-    );
+    assert!(told.contains("exit status 75"), "{told}");
+    assert!(told.contains(&address), "{told}");
     assert!(told.contains("Address already in use"), "{told}");
     // Its own terminal has it once from the worker, and from its supervisor as the reason of an
     // end.
@@ -45,8 +43,9 @@ async fn a_port_that_is_taken_is_named_in_the_report_on_another_node() {
     let said = log
         .lines()
         .filter(|line| line.contains("already in use") && !line.contains("exit status 75"));
+    assert!(said.clone().count() > 0, "{log}");
     assert!(
-        said.clone().count() > 0 && said.clone().all(|line| line.starts_with("ringfort: ")),
+        said.clone().all(|line| line.starts_with("ringfort: ")),
         "{log}"
     );
     drop(taken);
@@ -143,8 +142,9 @@ async fn who_has_the_identity_of_another_ends_before_anybody_hears_of_it() {
     })
     .await;
     let text = std::fs::read_to_string(&log).unwrap();
+    assert!(status.code() == Some(65), "{status}: {text}");
     assert!(
-        status.code() == Some(65) && text.contains("node 2, but this directory"),
+        text.contains("node 2, but this directory"),
         "{status}: {text}"
     );
     // What it would have told comes within a moment.
@@ -306,10 +306,8 @@ async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
         .lines()
         .rfind(|line| line.starts_with("ringfort: "))
         .unwrap_or_default();
-    assert!(
-        last.contains("Read-only file system") && last.contains("repair or remount it first"),
-        "{last}"
-    );
+    assert!(last.contains("Read-only file system"), "{last}");
+    assert!(last.contains("repair or remount it first"), "{last}");
     let cause = eventually("the alarm of another node", async || {
         let alarms = call(&cluster.client(0), "GET", "/v1/alarms", &[], "")
             .await
@@ -322,10 +320,8 @@ async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
         )
     })
     .await;
-    assert!(
-        cause.contains("Read-only file system") && cause.contains("repair or remount it first"),
-        "{cause}"
-    );
+    assert!(cause.contains("Read-only file system"), "{cause}");
+    assert!(cause.contains("repair or remount it first"), "{cause}");
 }
 
 /// How its end is told by all together once it has told of it too. What it made up itself is not in
@@ -338,10 +334,8 @@ async fn told_when_it_is_back(cluster: &mut Cluster, disk: &Failing) -> Value {
         reports(&cluster.data(VICTIM), 2).pop()
     });
     let own = reason(&own.await);
-    assert!(
-        own.contains("without a note on its disk") && own.contains("its disk could not be written"),
-        "{own}"
-    );
+    assert!(own.contains("without a note on its disk"), "{own}");
+    assert!(own.contains("its disk could not be written"), "{own}");
     eventually("others have it", async || {
         let kept = [0, 2].map(|other| reports(&cluster.data(other), 2));
         kept.iter()
@@ -391,8 +385,9 @@ async fn a_journal_that_is_taken_away_under_a_running_node_is_told_and_nothing_m
     };
     let alarm = eventually("another node tells it", async || told().await?).await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
+    assert!(cause.contains("/journal/"), "{alarm}");
     assert!(
-        cause.contains("/journal/") && cause.contains("was removed or renamed while the node runs"),
+        cause.contains("was removed or renamed while the node runs"),
         "{alarm}"
     );
     let mut status = support::command(cluster.dir.path(), &["status", "--url", &cluster.urls()[0]]);
@@ -405,10 +400,8 @@ async fn a_journal_that_is_taken_away_under_a_running_node_is_told_and_nothing_m
         status.out
     );
     let refused = put().await;
-    assert!(
-        refused.status == 503 && refused.text().contains("files_gone"),
-        "{refused:?}"
-    );
+    assert!(refused.status == 503, "{refused:?}");
+    assert!(refused.text().contains("files_gone"), "{refused:?}");
     std::fs::rename(&aside, &journal).unwrap();
     eventually("it is over", async || told().await?.is_none().then_some(())).await;
     eventually("it stores again", async || {
@@ -467,10 +460,8 @@ async fn a_segment_that_is_removed_under_a_running_node_is_named_and_comes_back_
         "{alarm:#}"
     );
     let refused = put(&cluster, VICTIM).await;
-    assert!(
-        refused.status == 503 && refused.text().contains("files_gone"),
-        "{refused:?}"
-    );
+    assert!(refused.status == 503, "{refused:?}");
+    assert!(refused.text().contains("files_gone"), "{refused:?}");
     std::fs::rename(&aside, &segment).unwrap();
     eventually("it is over", async || {
         files_gone(&cluster).await.is_none().then_some(())
@@ -597,10 +588,8 @@ async fn who_has_no_files_any_more_counts_for_no_write_of_others_and_gets_it_whe
     }
     // What is deleted is written too.
     let deleted = ask(VICTIM, "DELETE", "/v1/kv/b/k", "").await;
-    assert!(
-        deleted.status == 503 && deleted.text().contains("files_gone"),
-        "{deleted:?}"
-    );
+    assert!(deleted.status == 503, "{deleted:?}");
+    assert!(deleted.text().contains("files_gone"), "{deleted:?}");
 
     std::fs::rename(&aside, &journal).unwrap();
     eventually("it is over", async || {
@@ -644,17 +633,13 @@ mod root {
             })
             .await;
             let told = reason(&report);
-            assert!(
-                told.contains("exit status 74") && told.contains("Read-only file system"),
-                "{told}"
-            );
+            assert!(told.contains("exit status 74"), "{told}");
+            assert!(told.contains("Read-only file system"), "{told}");
         }
         let told = told_when_it_is_back(&mut cluster, &disk).await;
         let text = told["text"].as_str().unwrap();
-        assert!(
-            text.contains("exit status 74") && text.contains("Read-only file system"),
-            "{told:#}"
-        );
+        assert!(text.contains("exit status 74"), "{told:#}");
+        assert!(text.contains("Read-only file system"), "{told:#}");
     }
 
     /// Needs root: it mounts a file system.
@@ -667,10 +652,8 @@ mod root {
         assert_eq!(reports(&cluster.data(0), 2), Vec::<Value>::new());
         let told = told_when_it_is_back(&mut cluster, &disk).await;
         let text = told["text"].as_str().unwrap();
-        assert!(
-            text.contains("said why: its journal failed") && text.contains("Read-only file system"),
-            "{told:#}"
-        );
+        assert!(text.contains("said why: its journal failed"), "{told:#}");
+        assert!(text.contains("Read-only file system"), "{told:#}");
     }
 
     /// A snapshot or a backup freezes the file system of one machine for a while.
@@ -755,10 +738,10 @@ mod root {
         .await;
         let text = entry["text"].as_str().unwrap();
         assert!(
-            text.contains("another file system was mounted over it")
-                && text.contains("Unmount that one"),
+            text.contains("another file system was mounted over it"),
             "{entry:#}"
         );
+        assert!(text.contains("Unmount that one"), "{entry:#}");
         drop(hidden);
         eventually("it is over", async || {
             let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "")

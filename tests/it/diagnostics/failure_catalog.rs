@@ -483,10 +483,8 @@ async fn a_token_that_was_revoked_and_that_devices_still_have_is_named_until_the
         (&json!(NUMBER), &json!("warning"))
     );
     let text = alarm["text"].as_str().unwrap();
-    assert!(
-        text.contains("All came from 127.0.0.1") && text.contains("ringfort audit --access"),
-        "{text}"
-    );
+    assert!(text.contains("All came from 127.0.0.1"), "{text}");
+    assert!(text.contains("ringfort audit --access"), "{text}");
     told.look("access-refused", &client, &since, Some(NUMBER))
         .await;
     eventually("it is over", async || {

@@ -41,10 +41,8 @@ async fn any_node_tells_how_any_other_is_inside() {
                 (&"kept".into(), &0.into()),
                 "{task}"
             );
-            assert!(
-                task["since"].is_string() && task["running"].as_u64().unwrap() > 0,
-                "{task}"
-            );
+            assert!(task["since"].is_string(), "{task}");
+            assert!(task["running"].as_u64().unwrap() > 0, "{task}");
         }
         assert_eq!(task(&inside, "serve").unwrap()["kind"], "vital");
         let config = inside["config"].as_array().unwrap();
@@ -136,21 +134,15 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
         .flat_map(|list| boxes[*list].as_array().unwrap())
     {
         assert_eq!(number(kept, "bytes_max"), 64 * 1024 * 1024, "{kept}");
-        assert!(
-            number(kept, "bytes") > 1000 && kept["newest"].is_string(),
-            "{kept}"
-        );
+        assert!(number(kept, "bytes") > 1000, "{kept}");
+        assert!(kept["newest"].is_string(), "{kept}");
     }
     let sam = Browser::signed_in(&nodes[2], "sam", &["support"]).await;
     let page = sam.page("/members/2/inside").await;
-    assert!(
-        page.contains("Copies of its black box") && page.contains("Black boxes that it keeps"),
-        "{page}"
-    );
-    assert!(
-        page.contains("64.0 MiB") && !page.contains("Its last minutes"),
-        "{page}"
-    );
+    assert!(page.contains("Copies of its black box"), "{page}");
+    assert!(page.contains("Black boxes that it keeps"), "{page}");
+    assert!(page.contains("64.0 MiB"), "{page}");
+    assert!(!page.contains("Its last minutes"), "{page}");
 
     nodes[1].kill();
     std::fs::remove_dir_all(&nodes[1].data).unwrap();
@@ -186,15 +178,14 @@ async fn a_machine_that_is_gone_with_its_disk_shows_its_last_minutes_on_any_othe
         assert!(page.contains(words), "{words}: {page}");
     }
     assert!(
-        page.contains("id=\"last-memory-name\"") && page.len() < 150 * 1024,
+        page.contains("id=\"last-memory-name\""),
         "{} bytes",
         page.len()
     );
+    assert!(page.len() < 150 * 1024, "{} bytes", page.len());
     // What was shown before it went is still there, below.
-    assert!(
-        page.contains("n2 does not answer: ") && page.contains("Configuration in force"),
-        "{page}"
-    );
+    assert!(page.contains("n2 does not answer: "), "{page}");
+    assert!(page.contains("Configuration in force"), "{page}");
 }
 
 fn check_last_minutes(last: &Value) {
@@ -204,8 +195,9 @@ fn check_last_minutes(last: &Value) {
         "{last:#}"
     );
     let looks = last["figures"].as_array().unwrap();
+    assert!(looks.len() >= 2, "{last:#}");
     assert!(
-        looks.len() >= 2 && looks.is_sorted_by_key(|look| look["at"].as_str().unwrap()),
+        looks.is_sorted_by_key(|look| look["at"].as_str().unwrap()),
         "{last:#}"
     );
     for name in [
@@ -228,10 +220,8 @@ fn check_last_minutes(last: &Value) {
         last["timeline"].as_array().unwrap().iter().any(starts),
         "{last:#}"
     );
-    assert!(
-        last["why"].is_string() && last["crashes"].is_array(),
-        "{last:#}"
-    );
+    assert!(last["why"].is_string(), "{last:#}");
+    assert!(last["crashes"].is_array(), "{last:#}");
     let newest = [
         looks.last().unwrap()["at"].as_str(),
         last["log"].as_array().unwrap().last().unwrap()["at"].as_str(),
@@ -256,21 +246,14 @@ async fn the_pages_show_another_machine_and_say_so_when_it_is_gone() {
         page.contains(&format!("data-stream=\"{}", live("/runtime?node=3"))),
         "{page}"
     );
-    assert!(
-        page.contains(">accept<")
-            && page.contains(">journal<")
-            && page.contains("it is started again"),
-        "{page}"
-    );
+    assert!(page.contains(">accept<"), "{page}");
+    assert!(page.contains(">journal<"), "{page}");
+    assert!(page.contains("it is started again"), "{page}");
     let page = sam.page("/members/3/inside").await;
-    assert!(
-        page.contains("<h1>Details of n3</h1>") && page.contains("<code>journal/</code>"),
-        "{page}"
-    );
-    assert!(
-        page.contains("<code>listen</code>") && page.contains("--data"),
-        "{page}"
-    );
+    assert!(page.contains("<h1>Details of n3</h1>"), "{page}");
+    assert!(page.contains("<code>journal/</code>"), "{page}");
+    assert!(page.contains("<code>listen</code>"), "{page}");
+    assert!(page.contains("--data"), "{page}");
     assert!(
         sam.page("/members/3")
             .await
@@ -322,16 +305,12 @@ async fn whoever_asks_most_is_shown_on_any_machine() {
         (&"local".into(), &"local owner".into()),
         "{asked}"
     );
-    assert!(
-        asked["percent"] == 100 && asked["requests"].as_u64().unwrap() >= 1_488,
-        "{asked}"
-    );
+    assert!(asked["percent"] == 100, "{asked}");
+    assert!(asked["requests"].as_u64().unwrap() >= 1_488, "{asked}");
     let sam = Browser::signed_in(&nodes[0], "sam", &["support"]).await;
     let page = sam.page("/runtime?node=2").await;
-    assert!(
-        page.contains("Busiest clients") && page.contains("<code>local owner</code>"),
-        "{page}"
-    );
+    assert!(page.contains("Busiest clients"), "{page}");
+    assert!(page.contains("<code>local owner</code>"), "{page}");
     assert!(
         !sam.page("/runtime?node=1")
             .await

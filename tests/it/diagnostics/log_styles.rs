@@ -84,10 +84,8 @@ fn is_text(log: &str) {
             "{line:?}"
         );
     }
-    assert!(
-        log.contains("\\u{1b}[2J\\u{1b}]0;owned\\u{7}") && log.contains("\\u{9b}31m\\u{202e}"),
-        "{log}"
-    );
+    assert!(log.contains("\\u{1b}[2J\\u{1b}]0;owned\\u{7}"), "{log}");
+    assert!(log.contains("\\u{9b}31m\\u{202e}"), "{log}");
 }
 
 /// An instant as lines begin with it.
@@ -124,10 +122,8 @@ async fn systemd_gets_a_priority_with_each_line_and_no_time() {
             .and_then(|line| line.split_once('>'))
             .unwrap_or_default();
         assert!(["3", "4", "6", "7"].contains(&priority), "{line}");
-        assert!(
-            !begins_with_a_time(rest) && !rest.starts_with('<'),
-            "{line}"
-        );
+        assert!(!begins_with_a_time(rest), "{line}");
+        assert!(!rest.starts_with('<'), "{line}");
     }
     let priority = |said: &str| {
         log.lines()
@@ -157,10 +153,8 @@ async fn a_terminal_gets_colours_and_nothing_else_that_steers_it() {
         .lines()
         .find(|line| line.contains("bucket made"))
         .unwrap();
-    assert!(
-        line.starts_with("\u{1b}[2m2") && line.contains("Z\u{1b}[0m "),
-        "the time is dim: {line:?}"
-    );
+    assert!(line.starts_with("\u{1b}[2m2"), "the time is dim: {line:?}");
+    assert!(line.contains("Z\u{1b}[0m "), "the time is dim: {line:?}");
     let mut rest = log.replace("\r\n", "\n");
     for ours in [
         "\u{1b}[2m",

@@ -242,10 +242,8 @@ async fn any_node_answers_for_all_in_causal_order_and_a_node_that_is_gone_with_i
         assert!(page["lines"].as_array().unwrap().contains(&last));
         let silent = &page["silent"][0];
         assert_eq!(silent["node"], 3);
-        assert!(
-            silent["reason"].is_string() && silent["box_until"].is_string(),
-            "{silent}"
-        );
+        assert!(silent["reason"].is_string(), "{silent}");
+        assert!(silent["box_until"].is_string(), "{silent}");
     }
 }
 
@@ -389,7 +387,8 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     let escaped: String = EVIL.bytes().map(|byte| format!("%{byte:02X}")).collect();
     send_hostile_requests(&owner, &escaped).await;
     let said = call(&owner, "GET", "/v1/logs?limit=1000", &[], "").await;
-    assert!(said.text().contains("forged") && said.text().contains("bytes in all"));
+    assert!(said.text().contains("forged"));
+    assert!(said.text().contains("bytes in all"));
     assert!(is_harmless(said.text()), "JSON escapes what steers");
     assert!(is_harmless(&node.log()), "{}", node.log());
     let token = dir.path().join("token");
@@ -408,10 +407,8 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     );
     assert_eq!(ended.code, 0, "{ended:?}");
     let shown = ended.out + &ended.err;
-    assert!(
-        shown.contains("\\u{1b}[2J") && is_harmless(&shown),
-        "{shown}"
-    );
+    assert!(shown.contains("\\u{1b}[2J"), "{shown}");
+    assert!(is_harmless(&shown), "{shown}");
     let sam = console::Browser::signed_in(&node, "sam", &["support"]).await;
     for path in [
         "/logs".to_owned(),
@@ -425,15 +422,10 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
             "{path}"
         );
         let shown = reply.text();
-        assert!(
-            !shown.contains("<script>alert") && is_harmless(shown),
-            "{shown}"
-        );
-        assert!(
-            shown.contains("&#60;script&#62;alert") && shown.len() < 150 * 1024,
-            "{}",
-            shown.len()
-        );
+        assert!(!shown.contains("<script>alert"), "{shown}");
+        assert!(is_harmless(shown), "{shown}");
+        assert!(shown.contains("&#60;script&#62;alert"), "{}", shown.len());
+        assert!(shown.len() < 150 * 1024, "{}", shown.len());
     }
     let file = sam.get("/logs/log.ndjson?level=error").await;
     assert!(
@@ -759,7 +751,8 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     let found = logs::reader(dir.path().join("log"))
         .page(ReadFrom::From(0), &PageQuery::default(), &Fits(filter))
         .unwrap();
-    assert!(found.ended && found.lines.is_empty());
+    assert!(found.ended);
+    assert!(found.lines.is_empty());
 }
 
 /// Somebody piped the output of a node into a program that hangs.

@@ -51,10 +51,8 @@ async fn parts_fit_the_limit_of_the_relay_and_one_that_is_missing_is_named() {
     let twice = site.open(ANN, &[]);
     let never = site.open(BOB, &[]);
     assert_eq!(twice.code, 0, "{twice:?}");
-    assert!(
-        never.code == 65 && never.err.contains("missing: part 2 of 3"),
-        "{never:?}"
-    );
+    assert!(never.code == 65, "{never:?}");
+    assert!(never.err.contains("missing: part 2 of 3"), "{never:?}");
 }
 
 #[tokio::test]
@@ -71,10 +69,8 @@ async fn the_text_of_a_mail_hides_the_names_that_its_bundle_hides() {
     let mail = eventually("the mail", async || site.mails("bundle").pop())
         .await
         .to_string();
-    assert!(
-        mail.contains("removed or renamed") && !mail.contains("kiln-seven"),
-        "{mail}"
-    );
+    assert!(mail.contains("removed or renamed"), "{mail}");
+    assert!(!mail.contains("kiln-seven"), "{mail}");
     assert!(
         fs::read_to_string(site.path("copy.names.json"))
             .unwrap()
@@ -113,10 +109,8 @@ async fn a_mail_that_is_refused_for_good_is_given_up_and_shown_although_a_later_
             .then_some(page)
     })
     .await;
-    assert!(
-        page.contains("No such mailbox") && !page.contains("on its way"),
-        "{page}"
-    );
+    assert!(page.contains("No such mailbox"), "{page}");
+    assert!(!page.contains("on its way"), "{page}");
 }
 
 #[tokio::test]
@@ -143,10 +137,9 @@ async fn each_cause_of_crashes_is_mailed_once() {
         .await;
     }
     let mails: Vec<String> = site.mails("crash").iter().map(Value::to_string).collect();
-    assert!(
-        mails.len() == 2 && mails[0].contains("SIGABRT") && mails[1].contains("SIGKILL"),
-        "{mails:?}"
-    );
+    assert!(mails.len() == 2, "{mails:?}");
+    assert!(mails[0].contains("SIGABRT"), "{mails:?}");
+    assert!(mails[1].contains("SIGKILL"), "{mails:?}");
 }
 
 #[tokio::test]
@@ -156,8 +149,9 @@ async fn the_password_of_the_relay_in_a_log_stops_the_bundle() {
         .await;
     let _node = site.mailing_node("smtp", ANN, &[]).await;
     let refused = site.run(&["bundle", "create"]);
+    assert!(refused.code != 0, "{refused:?}");
     assert!(
-        refused.code != 0 && refused.err.contains("the password for the mail relay"),
+        refused.err.contains("the password for the mail relay"),
         "{refused:?}"
     );
 }
@@ -179,10 +173,8 @@ async fn an_upload_goes_through_the_proxy_keeps_its_signature_and_follows_no_red
         .as_str()
         .unwrap()
         .to_owned();
-    assert!(
-        target.starts_with("/in/ringfort-") && target.ends_with(".zip?sig=S3cret"),
-        "{target}"
-    );
+    assert!(target.starts_with("/in/ringfort-"), "{target}");
+    assert!(target.ends_with(".zip?sig=S3cret"), "{target}");
     assert_eq!(site.events("proxy").len(), 1);
 
     // What was looked at is what goes.
@@ -203,16 +195,15 @@ async fn an_upload_goes_through_the_proxy_keeps_its_signature_and_follows_no_red
     );
     let history = site.ok(&["bundle", "history"]).out;
     assert!(
-        history.contains(&format!("{id} to “https://localhost")) && !history.contains("S3cret"),
+        history.contains(&format!("{id} to “https://localhost")),
         "{history}"
     );
+    assert!(!history.contains("S3cret"), "{history}");
 
     fs::write(site.path("redirect"), "").unwrap();
     let refused = site.run(&["bundle", "send"]);
-    assert!(
-        refused.err.contains("302") && !refused.err.contains("S3cret"),
-        "{refused:?}"
-    );
+    assert!(refused.err.contains("302"), "{refused:?}");
+    assert!(!refused.err.contains("S3cret"), "{refused:?}");
     write_pair(site.dir.path(), -1, 20);
     let refused = site.run(&["bundle", "send"]);
     assert!(refused.err.contains("certificate"), "{refused:?}");
@@ -347,10 +338,8 @@ mod long {
 
         // The relay said yes to one mail and lost it: only the receiver can know.
         let refused = site.open(ANN, &["--key", "support.key"]);
-        assert!(
-            refused.code == 65 && refused.err.contains("missing: part"),
-            "{refused:?}"
-        );
+        assert!(refused.code == 65, "{refused:?}");
+        assert!(refused.err.contains("missing: part"), "{refused:?}");
         site.ok(&refused
             .err
             .split('`')
@@ -371,17 +360,12 @@ mod long {
                 .map(|mail| mail["bytes"].as_u64().unwrap())
                 .collect::<Vec<_>>()
         );
-        assert!(
-            bytes > 28_000_000 && mails.len() == 5,
-            "{bytes} bytes in {mails:?}"
-        );
+        assert!(bytes > 28_000_000, "{bytes} bytes in {mails:?}");
+        assert!(mails.len() == 5, "{bytes} bytes in {mails:?}");
 
         let small = site.ok(&["bundle", "create", "--small", "--json"]).json()["bundle"].take();
         eprintln!("--small: {} bytes", small["bytes"]);
-        assert!(
-            small["bytes"].as_u64().unwrap() < 8_000_000
-                && small.to_string().contains("left out for size"),
-            "{small}"
-        );
+        assert!(small["bytes"].as_u64().unwrap() < 8_000_000, "{small}");
+        assert!(small.to_string().contains("left out for size"), "{small}");
     }
 }

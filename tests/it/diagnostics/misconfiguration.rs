@@ -364,11 +364,11 @@ async fn an_outage_is_measured_with_its_cause_and_unseen_time_counts_as_down() {
         (3..=stopped.elapsed().as_secs() + 3).contains(&view["down_s"].as_u64().unwrap()),
         "{view}"
     );
+    assert!(view["percent"].as_f64().unwrap() < 100.0, "{view}");
     assert!(
-        view["percent"].as_f64().unwrap() < 100.0
-            && view["outages"][0]["cause"]
-                .to_string()
-                .contains("no machine was running"),
+        view["outages"][0]["cause"]
+            .to_string()
+            .contains("no machine was running"),
         "{view}"
     );
 }

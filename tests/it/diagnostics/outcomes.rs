@@ -156,10 +156,8 @@ async fn outcomes_are_counted_without_the_texts_of_devices_and_survive_a_restart
     node.stop();
     let node = Node::start(dir.path()).await;
     let out = run_manual(include_str!("../../../docs/operation/outcomes.md"), &node).await;
-    assert!(
-        out.contains("There is no lasting change.") && out.contains(expected[0]),
-        "{out}"
-    );
+    assert!(out.contains("There is no lasting change."), "{out}");
+    assert!(out.contains(expected[0]), "{out}");
 }
 
 #[tokio::test]
@@ -181,7 +179,8 @@ async fn a_slow_body_and_a_busy_key_are_listed_and_only_readers_see_the_key() {
         .unwrap();
     let [all, slot, body, work] =
         ["time_us", "admission_us", "body_us", "work_us"].map(|it| write[it].as_u64().unwrap());
-    assert!(body > 0 && all == slot + body + work, "{write}");
+    assert!(body > 0, "{write}");
+    assert!(all == slot + body + work, "{write}");
 
     let busiest = eventually("a sample", async || {
         for _ in 0..100 {
@@ -203,7 +202,8 @@ async fn a_slow_body_and_a_busy_key_are_listed_and_only_readers_see_the_key() {
         .page("/requests")
         .await;
     let hash = busiest["hash"].as_str().unwrap();
-    assert!(observer.contains(hash) && !observer.contains(PLANTED));
+    assert!(observer.contains(hash));
+    assert!(!observer.contains(PLANTED));
     says(&node, "busiest", &[hash]).await;
     says(&node, "resources", &["Connections", "Memory", "Open files"]).await;
     assert_not_in_bundle(&node, json!({}), &[PLANTED]).await;
@@ -304,7 +304,9 @@ async fn the_last_output_of_a_program_is_only_for_those_with_data() {
         .env("RINGFORT_URL", node.url().await)
         .env("RINGFORT_TOKEN", node.token("app", &["data"]).await);
     let ended = support::ended(command);
-    assert!(ended.code == 3 && ended.err.lines().count() > 20_000 && ended.err.contains(PLANTED));
+    assert!(ended.code == 3);
+    assert!(ended.err.lines().count() > 20_000);
+    assert!(ended.err.contains(PLANTED));
 
     let run = &get(&node, "/v1/tasks/printer/runs").await["runs"][0];
     assert_eq!(run["note"], "exit status: 3");
@@ -325,10 +327,8 @@ async fn the_last_output_of_a_program_is_only_for_those_with_data() {
         "/tasks/printer",
     ] {
         let reply = call(&observer, "GET", path, &[], "").await;
-        assert!(
-            reply.status == 200 && !reply.text().contains(PLANTED),
-            "{path}"
-        );
+        assert!(reply.status == 200, "{path}");
+        assert!(!reply.text().contains(PLANTED), "{path}");
     }
     let mut dump = support::command(dir.path(), &["alone", "dump", "--", "echo", "rows"]);
     dump.env("RINGFORT_URL", node.url().await)
@@ -512,10 +512,8 @@ async fn a_call_of_a_server_without_an_address_is_counted() {
     .await;
 
     let series = series_of(&node, "outgoing calls").await;
-    assert!(
-        series["object"] == "erp" && series["result"] != "ok",
-        "{series}"
-    );
+    assert!(series["object"] == "erp", "{series}");
+    assert!(series["result"] != "ok", "{series}");
 }
 
 #[tokio::test]

@@ -74,10 +74,8 @@ async fn mail_goes_without_tls_only_by_the_explicit_scheme_and_never_with_a_logi
         200
     );
     let refusal = send_test_mail(&node).await.unwrap_err();
-    assert!(
-        refusal.contains("never sent without TLS") && refusal.contains("mail_user"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("never sent without TLS"), "{refusal}");
+    assert!(refusal.contains("mail_user"), "{refusal}");
     assert_eq!(
         (site.events("login").len(), site.mails("a test").len()),
         (0, 1)

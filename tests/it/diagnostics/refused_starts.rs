@@ -105,10 +105,8 @@ async fn a_start_under_a_limit_of_file_sizes_is_refused_in_words_here_and_on_the
         "{refused:?}"
     );
     for told in told(&cluster, NUMBER) {
-        assert!(
-            told.len() == 1 && told[0].contains("exit status 77"),
-            "{told:?}"
-        );
+        assert!(told.len() == 1, "{told:?}");
+        assert!(told[0].contains("exit status 77"), "{told:?}");
         assert!(
             told[0].contains("files larger than 16384 bytes"),
             "{told:?}"
@@ -180,16 +178,12 @@ async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
             .err
             .lines()
             .filter(|line| line.contains("disk_reserv` is not a key"));
-        assert!(
-            said.count() == 1 && refused.err.contains("nothing was started"),
-            "{refused:?}"
-        );
+        assert!(said.count() == 1, "{refused:?}");
+        assert!(refused.err.contains("nothing was started"), "{refused:?}");
     }
     for told in told(&cluster, NUMBER) {
-        assert!(
-            told.len() == 1 && told[0].contains("exit status 78"),
-            "{told:?}"
-        );
+        assert!(told.len() == 1, "{told:?}");
+        assert!(told[0].contains("exit status 78"), "{told:?}");
         assert!(
             told[0].contains("bad.toml:1:1: `disk_reserv` is not a key"),
             "{told:?}"
@@ -293,12 +287,9 @@ mod root {
         let refused = run(&data, &[]);
         assert_eq!(refused.code, 77, "{refused:?}");
         for told in told(&cluster, NUMBER) {
-            assert!(
-                told.len() == 1
-                    && told[0].contains("Operation not permitted")
-                    && told[0].contains("chattr -R -i"),
-                "{told:?}"
-            );
+            assert!(told.len() == 1, "{told:?}");
+            assert!(told[0].contains("Operation not permitted"), "{told:?}");
+            assert!(told[0].contains("chattr -R -i"), "{told:?}");
         }
         let why = why_down(&cluster).await;
         assert!(why.contains("its files may not be written"), "{why}");

@@ -105,10 +105,8 @@ async fn who_may_sign_in_is_written_down_whenever_it_changes() {
         (hash("ann") != before).then_some(())
     })
     .await;
-    assert!(
-        hash("ann").starts_with("$argon2id$")
-            && operators()["operators"]["sam"]["scopes"] == json!(["support"])
-    );
+    assert!(hash("ann").starts_with("$argon2id$"));
+    assert!(operators()["operators"]["sam"]["scopes"] == json!(["support"]));
     let removed = call(&node.owner(), "DELETE", "/v1/users/ann", &[], "").await;
     assert_eq!(removed.status, 204, "{removed:?}");
     names(&["sam"]).await;
@@ -131,10 +129,8 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
         200
     );
     let well = patient.ringfort(&[]);
-    assert!(
-        well.code == 0 && well.out.contains("nothing has to be rescued"),
-        "{well:?}"
-    );
+    assert!(well.code == 0, "{well:?}");
+    assert!(well.out.contains("nothing has to be rescued"), "{well:?}");
     assert!(
         patient.ringfort(&["--again"]).code == 0,
         "there is nothing to do"
@@ -183,23 +179,17 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
     still_failing_it_is_back_at_once(&patient).await;
     patient.heals();
     let started = patient.browser("ann").await.ask("POST", "/again").await;
-    assert!(
-        started.status == 200 && started.text().contains("is starting again"),
-        "{started:?}"
-    );
+    assert!(started.status == 200, "{started:?}");
+    assert!(started.text().contains("is starting again"), "{started:?}");
     patient.node.get_ready().await;
     let read = call(&patient.node.owner(), "GET", "/v1/kv/t/a", &[], "").await;
     assert_eq!((read.status, read.text()), (200, "kept"));
     assert!(patient.node.stop().success());
     let stopped = patient.ringfort(&[]);
-    assert!(
-        stopped.code == 0 && stopped.out.contains("exit status 1"),
-        "{stopped:?}"
-    );
-    assert!(
-        stopped.out.contains("it is stopped") && stopped.out.contains("What it said last"),
-        "{stopped:?}"
-    );
+    assert!(stopped.code == 0, "{stopped:?}");
+    assert!(stopped.out.contains("exit status 1"), "{stopped:?}");
+    assert!(stopped.out.contains("it is stopped"), "{stopped:?}");
+    assert!(stopped.out.contains("What it said last"), "{stopped:?}");
     let document = patient.ringfort(&["--json"]).json();
     assert_eq!(
         (&document["state"], &document["last"]["kind"]),
@@ -207,15 +197,11 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
         "{document:#}"
     );
     let again = patient.ringfort(&["--again"]);
-    assert!(
-        again.code == 69 && again.err.contains("nothing was changed"),
-        "{again:?}"
-    );
+    assert!(again.code == 69, "{again:?}");
+    assert!(again.err.contains("nothing was changed"), "{again:?}");
     let nowhere = ringfort_in(patient.dir.path(), &["rescue", "--data", "nowhere"]);
-    assert!(
-        nowhere.code == 66 && nowhere.err.contains("there is no node"),
-        "{nowhere:?}"
-    );
+    assert!(nowhere.code == 66, "{nowhere:?}");
+    assert!(nowhere.err.contains("there is no node"), "{nowhere:?}");
 }
 
 async fn devices_are_sent_away(patient: &Patient) {
@@ -241,10 +227,8 @@ async fn devices_are_sent_away(patient: &Patient) {
             "{reply:?}"
         );
         let detail = reply.json()["detail"].as_str().unwrap().to_owned();
-        assert!(
-            detail.contains("use another machine") && reply.json()["outcome"] == "failed",
-            "{detail}"
-        );
+        assert!(detail.contains("use another machine"), "{detail}");
+        assert!(reply.json()["outcome"] == "failed", "{detail}");
         assert!(
             !detail.contains("exit status"),
             "not for strangers: {detail}"
@@ -253,10 +237,8 @@ async fn devices_are_sent_away(patient: &Patient) {
     let ready = call(&device, "GET", "/readyz", &[], "").await;
     assert_eq!(ready.problem(), (503, "rescue".to_owned()));
     let lives = call(&device, "GET", "/healthz", &[], "").await;
-    assert!(
-        lives.status == 200 && lives.text().starts_with("rescue"),
-        "{lives:?}"
-    );
+    assert!(lives.status == 200, "{lives:?}");
+    assert!(lives.text().starts_with("rescue"), "{lives:?}");
 }
 
 async fn strangers_learn_nothing(patient: &Patient) {
@@ -265,8 +247,9 @@ async fn strangers_learn_nothing(patient: &Patient) {
     let html = ("accept", "text/html");
     for path in ["/", "/crashes", "/logs", "/logs/x.ndjson", "/disk"] {
         let reply = call(&stranger, "GET", path, &[html], "").await;
+        assert!(reply.status == 303, "{path}: {reply:?}");
         assert!(
-            reply.status == 303 && reply.header("location").unwrap().starts_with("/sign-in"),
+            reply.header("location").unwrap().starts_with("/sign-in"),
             "{path}: {reply:?}"
         );
     }
@@ -277,32 +260,23 @@ async fn strangers_learn_nothing(patient: &Patient) {
         );
     }
     let members = call(&stranger, "GET", "/members", &[html], "").await;
-    assert!(
-        members.status == 503 && members.text().contains("RESCUE"),
-        "{members:?}"
-    );
+    assert!(members.status == 503, "{members:?}");
+    assert!(members.text().contains("RESCUE"), "{members:?}");
     let page = call(&stranger, "GET", "/sign-in", &[html], "").await;
-    assert!(
-        page.status == 200
-            && page.text().contains("RESCUE")
-            && !page.text().contains("exit status"),
-        "{page:?}"
-    );
+    assert!(page.status == 200, "{page:?}");
+    assert!(page.text().contains("RESCUE"), "{page:?}");
+    assert!(!page.text().contains("exit status"), "{page:?}");
     let policy = page.header("content-security-policy").unwrap();
-    assert!(
-        policy.starts_with("default-src 'none'") && page.header("x-content-type-options").is_some(),
-        "{page:?}"
-    );
+    assert!(policy.starts_with("default-src 'none'"), "{page:?}");
+    assert!(page.header("x-content-type-options").is_some(), "{page:?}");
     for (name, password) in [
         ("ann", "tall ships at dusk"),
         ("nobody", PASSWORD),
         ("meter", PASSWORD),
     ] {
         let refused = sign_in(&stranger, url, name, password).await;
-        assert!(
-            refused.status == 403 && refused.text().contains("not right"),
-            "{name}: {refused:?}"
-        );
+        assert!(refused.status == 403, "{name}: {refused:?}");
+        assert!(refused.text().contains("not right"), "{name}: {refused:?}");
         assert!(refused.header("set-cookie").is_none(), "{refused:?}");
     }
     // Another page in the browser of somebody who is signed in.
@@ -351,45 +325,33 @@ async fn pages_tell_why(patient: &Patient) {
         .as_str()
         .unwrap()
         .to_owned();
-    assert!(
-        page.contains(&format!("/crashes/{id}")) && !page.contains("<script"),
-        "{page}"
-    );
+    assert!(page.contains(&format!("/crashes/{id}")), "{page}");
+    assert!(!page.contains("<script"), "{page}");
     let list = ann.page("/crashes").await;
-    assert!(
-        list.contains("5 crashes with one cause") && list.contains(&id),
-        "{list}"
-    );
+    assert!(list.contains("5 crashes with one cause"), "{list}");
+    assert!(list.contains(&id), "{list}");
     assert!(
         ann.page("/crashes?kind=panic")
             .await
             .contains("No crash report matches")
     );
     let report = ann.page(&format!("/crashes/{id}")).await;
-    assert!(
-        report.contains("Last lines of its log") && report.contains("Export as JSON"),
-        "{report}"
-    );
+    assert!(report.contains("Last lines of its log"), "{report}");
+    assert!(report.contains("Export as JSON"), "{report}");
     let export = ann.ask("GET", &format!("/v1/crashes/{id}")).await;
-    assert!(
-        export.status == 200 && export.json()["rescue"] == true,
-        "{export:?}"
-    );
+    assert!(export.status == 200, "{export:?}");
+    assert!(export.json()["rescue"] == true, "{export:?}");
     let missing = ann.ask("GET", "/crashes/0000000000000-1-00000000").await;
-    assert!(
-        missing.status == 404 && missing.text().contains("Nothing is here"),
-        "{missing:?}"
-    );
+    assert!(missing.status == 404, "{missing:?}");
+    assert!(missing.text().contains("Nothing is here"), "{missing:?}");
     let log = eventually("its own line is in the log", async || {
         let log = ann.page("/logs?level=warn").await;
         log.contains("the rescue console is served").then_some(log)
     })
     .await;
     // What a worker says in its last moment may be in its report only.
-    assert!(
-        log.contains("RINGFORT_TEST_CUT_FILE is set") && !log.contains("</svg>info</span>"),
-        "{log}"
-    );
+    assert!(log.contains("RINGFORT_TEST_CUT_FILE is set"), "{log}");
+    assert!(!log.contains("</svg>info</span>"), "{log}");
     assert!(ann.page("/logs").await.contains("</svg>info</span>"));
     assert!(
         ann.page("/logs?text=nothing-says-so")
@@ -409,10 +371,9 @@ async fn pages_tell_why(patient: &Patient) {
         .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect();
-    assert!(
-        !lines.is_empty() && lines.len() <= 10 && lines.iter().all(|line| line["level"] != "info"),
-        "{file:?}"
-    );
+    assert!(!lines.is_empty(), "{file:?}");
+    assert!(lines.len() <= 10, "{file:?}");
+    assert!(lines.iter().all(|line| line["level"] != "info"), "{file:?}");
     assert!(
         file.header("content-disposition")
             .unwrap()
@@ -426,16 +387,12 @@ async fn check_read_only_user(patient: &Patient) {
     // Who only looks may not start it.
     let sam = patient.browser("sam").await;
     let page = sam.page("/").await;
-    assert!(
-        page.contains("exit status 1") && !page.contains("Start again now"),
-        "{page}"
-    );
+    assert!(page.contains("exit status 1"), "{page}");
+    assert!(!page.contains("Start again now"), "{page}");
     for path in ["/again", "/disk"] {
         let refused = sam.ask("POST", path).await;
-        assert!(
-            refused.status == 403 && refused.text().contains("may not do it"),
-            "{refused:?}"
-        );
+        assert!(refused.status == 403, "{refused:?}");
+        assert!(refused.text().contains("may not do it"), "{refused:?}");
         assert!(refused.text().contains("Signed in as"), "{refused:?}");
     }
     assert_eq!(sam.ask("POST", "/sign-out").await.status, 303);
@@ -460,10 +417,9 @@ async fn a_look_changes_nothing(patient: &Patient) {
             .then_some(page)
     })
     .await;
-    assert!(
-        page.contains("all whole") && !page.contains("unfinished") && page.contains("objects"),
-        "{page}"
-    );
+    assert!(page.contains("all whole"), "{page}");
+    assert!(!page.contains("unfinished"), "{page}");
+    assert!(page.contains("objects"), "{page}");
 }
 
 fn at_the_terminal(patient: &Patient) {
@@ -496,10 +452,8 @@ fn at_the_terminal(patient: &Patient) {
     let mut show = command(patient.dir.path(), &["crashes", "show", id]);
     show.env("RINGFORT_DATA", &patient.node.data);
     let show = ended(show);
-    assert!(
-        show.code == 0 && show.out.contains("exit status 1"),
-        "{show:?}"
-    );
+    assert!(show.code == 0, "{show:?}");
+    assert!(show.out.contains("exit status 1"), "{show:?}");
     let mut create = command(
         patient.dir.path(),
         &["bundle", "create", "-o", "for-support.zip"],
@@ -520,10 +474,8 @@ fn at_the_terminal(patient: &Patient) {
 async fn still_failing_it_is_back_at_once(patient: &Patient) {
     let began = Instant::now();
     let again = patient.ringfort(&["--again"]);
-    assert!(
-        again.code == 0 && again.err.contains("tried again now"),
-        "{again:?}"
-    );
+    assert!(again.code == 0, "{again:?}");
+    assert!(again.err.contains("tried again now"), "{again:?}");
     patient.rescued(6).await;
     eprintln!(
         "tried in vain and back in {:.1} s",
@@ -595,14 +547,13 @@ async fn over_https_it_shows_the_certificate_of_the_node() {
         ended(status)
     };
     let well = asks("status");
-    assert!(
-        well.code != 0 && well.err.contains("token is not valid"),
-        "{well:?}"
-    );
+    assert!(well.code != 0, "{well:?}");
+    assert!(well.err.contains("token is not valid"), "{well:?}");
     patient.loops().await;
     let rescued = asks("status");
+    assert!(rescued.code == 75, "{rescued:?}");
     assert!(
-        rescued.code == 75 && rescued.err.contains("nothing but its rescue console"),
+        rescued.err.contains("nothing but its rescue console"),
         "{rescued:?}"
     );
 }
@@ -641,10 +592,8 @@ async fn other_nodes_say_that_one_fails_at_every_start_and_where_to_look() {
         alarm["text"]
     );
     let text = alarm["text"].as_str().unwrap();
-    assert!(
-        text.contains("exit status 1") && text.contains("ringfort rescue"),
-        "{text}"
-    );
+    assert!(text.contains("exit status 1"), "{text}");
+    assert!(text.contains("ringfort rescue"), "{text}");
     let all = alarms().await.unwrap();
     let down = all
         .as_array()
@@ -652,9 +601,9 @@ async fn other_nodes_say_that_one_fails_at_every_start_and_where_to_look() {
         .iter()
         .find(|alarm| alarm["code"] == "member_down")
         .unwrap();
+    assert!(down["follows_from"] == "crash_loop", "{all:#}");
     assert!(
-        down["follows_from"] == "crash_loop"
-            && down["text"].as_str().unwrap().contains("exit status 1"),
+        down["text"].as_str().unwrap().contains("exit status 1"),
         "{all:#}"
     );
     let crashes = client

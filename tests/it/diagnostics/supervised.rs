@@ -142,7 +142,8 @@ async fn tasks_of_the_lanes_and_of_the_control_plane_are_in_the_list_too() {
             (&json!("vital"), &json!(running)),
             "{told}"
         );
-        assert!(told["since"].is_string() && told["failed"] == 0, "{told}");
+        assert!(told["since"].is_string(), "{told}");
+        assert!(told["failed"] == 0, "{told}");
     }
     for name in ["lane from a peer", "answer to a peer", "control command"] {
         let told = eventually(name, async || task(&nodes[0], name).await).await;

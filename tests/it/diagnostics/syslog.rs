@@ -324,10 +324,8 @@ async fn the_test_fails_for_a_wrong_scheme_or_authority() {
         json!({ "value": "udp://logs.example:514" }),
     )
     .await;
-    assert!(
-        udp.status == 422 && udp.text().contains("UDP could lose entries"),
-        "{udp:?}"
-    );
+    assert!(udp.status == 422, "{udp:?}");
+    assert!(udp.text().contains("UDP could lose entries"), "{udp:?}");
     for (scheme, port, authority, code, says) in [
         (
             "tls",

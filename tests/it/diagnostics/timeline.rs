@@ -94,20 +94,17 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
         &["timeline", "--since", "1h", "--url", &cluster.urls()[1]],
     );
     let shown = with_token(shown, cluster.token());
-    assert!(
-        shown.code == 0 && shown.out.contains("! quorum_at_risk"),
-        "{shown:?}"
-    );
+    assert!(shown.code == 0, "{shown:?}");
+    assert!(shown.out.contains("! quorum_at_risk"), "{shown:?}");
     assert!(shown.out.contains("because machine `n3`"), "{shown:?}");
     a_name_selects_a_machine(&cluster);
 }
 
 fn check_root_alarm(all: &Value) {
     let root = &all["alarms"][0]["alarm"];
-    assert!(
-        root["follow"].as_u64() >= Some(2) && root["node"] == 3 && root["follows_from"].is_null(),
-        "{all:#}"
-    );
+    assert!(root["follow"].as_u64() >= Some(2), "{all:#}");
+    assert!(root["node"] == 3, "{all:#}");
+    assert!(root["follows_from"].is_null(), "{all:#}");
     assert!(
         root["to_do"]
             .as_str()
@@ -181,9 +178,11 @@ fn a_name_selects_a_machine(cluster: &Cluster) {
         let words = ["timeline", "--node", node, "--url", &cluster.urls()[1]];
         with_token(command(cluster.dir.path(), &words), cluster.token())
     });
-    assert!(named.code == 0 && named.out.contains("n3"), "{named:?}");
+    assert!(named.code == 0, "{named:?}");
+    assert!(named.out.contains("n3"), "{named:?}");
+    assert!(misspelt.code == 64, "{misspelt:?}");
     assert!(
-        misspelt.code == 64 && misspelt.err.contains("no machine is named n33"),
+        misspelt.err.contains("no machine is named n33"),
         "{misspelt:?}"
     );
 }
@@ -211,10 +210,8 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
         .find(|entry| entry["kind"] == "layout_at_rest")
         .unwrap();
     let why = chain(&told, at_rest);
-    assert!(
-        why.contains(&"layout_committed".to_owned()) && why.last().unwrap() == "ordered",
-        "{why:?}"
-    );
+    assert!(why.contains(&"layout_committed".to_owned()), "{why:?}");
+    assert!(why.last().unwrap() == "ordered", "{why:?}");
     let sam = nodes[1].client("sam", &["operate"]).await;
     let drained = call(
         &sam,
@@ -241,10 +238,8 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
         .iter()
         .find(|entry| entry["id"] == drained["cause"])
         .unwrap();
-    assert!(
-        order["kind"] == "ordered" && order["by"] == "sam",
-        "{order:#}"
-    );
+    assert!(order["kind"] == "ordered", "{order:#}");
+    assert!(order["by"] == "sam", "{order:#}");
     assert!(
         order["text"].as_str().unwrap().contains("a new fan"),
         "{order:#}"
@@ -261,10 +256,8 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
     let page = ann
         .page("/timeline?since=1h&node=3&kind=member_drained")
         .await;
-    assert!(
-        page.contains("sends devices away: “a new fan") && page.contains("Because: <a href=\"#e"),
-        "{page}"
-    );
+    assert!(page.contains("sends devices away: “a new fan"), "{page}");
+    assert!(page.contains("Because: <a href=\"#e"), "{page}");
     assert!(!page.contains("member joined"), "{page}");
     assert!(
         ann.page("/timeline?since=1h")
@@ -352,8 +345,9 @@ async fn the_list_outlives_the_node_and_tells_how_each_life_ended() {
         follows.then(|| crash.clone())
     })
     .await;
+    assert!(is(&crash, "crash", Some(1)), "{crash:#?}");
     assert!(
-        is(&crash, "crash", Some(1)) && crash["text"].as_str().unwrap().contains("killed at once"),
+        crash["text"].as_str().unwrap().contains("killed at once"),
         "{crash:#?}"
     );
 }

@@ -32,10 +32,8 @@ async fn lines_from_the_future_are_shown_only_on_request_and_stop_no_follower() 
     let node = after_a_wrong_start(&dir.path().join("data"), YEAR_MS).await;
     for path in ["/v1/logs?since=1h", "/v1/timeline?since=1h"] {
         let shown = get(&node, path).await.to_string();
-        assert!(
-            shown.contains("well dated") && !shown.contains("misdated"),
-            "{path}"
-        );
+        assert!(shown.contains("well dated"), "{path}");
+        assert!(!shown.contains("misdated"), "{path}");
         let all = get(
             &node,
             &format!("{path}&until={}", time::rfc3339(clock_ms(2 * YEAR_MS))),

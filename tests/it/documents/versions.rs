@@ -203,7 +203,8 @@ async fn the_past_has_one_answer_after_a_restart_on_a_new_node_and_after_a_resto
     let before = answers(&owner, &moments).await;
     let mut distinct = before.clone();
     distinct.dedup();
-    assert!(distinct.len() > 24 && before[0].0 == 404, "{distinct:?}");
+    assert!(distinct.len() > 24, "{distinct:?}");
+    assert!(before[0].0 == 404, "{distinct:?}");
 
     first.kill();
     let first = start("n1", 0, &[]).await;
@@ -299,8 +300,9 @@ async fn a_table_of_3000_rules_holds_on_all_nodes_and_a_bad_one_changes_nothing(
         bad.to_string(),
     )
     .await;
+    assert!(refused.status == 422, "{refused:?}");
     assert!(
-        refused.status == 422 && refused.text().contains("rule 1234 (`/stations/1233/*`)"),
+        refused.text().contains("rule 1234 (`/stations/1233/*`)"),
         "{refused:?}"
     );
     assert_eq!(

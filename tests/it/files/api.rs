@@ -21,10 +21,8 @@ async fn the_examples_of_the_manual_run() {
         &Node::start(&dir.path().join("d")).await,
     )
     .await;
-    assert!(
-        out.contains("meter/stable.img  2.8 MiB") && out.contains("device.img: OK"),
-        "{out}"
-    );
+    assert!(out.contains("meter/stable.img  2.8 MiB"), "{out}");
+    assert!(out.contains("device.img: OK"), "{out}");
 }
 
 #[tokio::test]
@@ -140,12 +138,9 @@ async fn ranges_are_the_same_for_files_values_and_routes() {
                 part.header("content-range"),
                 Some(&*format!("bytes {first}-{last}/700000"))
             );
-            assert!(
-                part.status == 206
-                    && part.header("etag") == Some(etag)
-                    && part.body == bytes[first..=last],
-                "{path} {range}"
-            );
+            assert!(part.status == 206, "{path} {range}");
+            assert!(part.header("etag") == Some(etag), "{path} {range}");
+            assert!(part.body == bytes[first..=last], "{path} {range}");
         }
         let beyond = ("range", "bytes=700000-");
         let refused = call(&owner, "GET", path, &[beyond], "").await;
@@ -168,10 +163,8 @@ async fn ranges_are_the_same_for_files_values_and_routes() {
         let weak = format!("W/{etag}");
         for outdated in ["\"other\"", &weak, "Mon, 28 Dec 2026 10:00:00 GMT"] {
             let whole = call(&owner, "GET", path, &[beyond, ("if-range", outdated)], "").await;
-            assert!(
-                whole.status == 200 && whole.body == bytes,
-                "{path} {outdated}"
-            );
+            assert!(whole.status == 200, "{path} {outdated}");
+            assert!(whole.body == bytes, "{path} {outdated}");
         }
         assert_eq!(
             call(&owner, "GET", path, &[beyond, ("if-none-match", &weak)], "")
@@ -314,8 +307,9 @@ async fn what_works_only_on_values_refuses_a_file_bucket() {
         ),
     ] {
         let refused = call(&owner, method, &format!("/v1/{path}"), &[], body).await;
+        assert!(refused.status == 409, "{method} {path}: {refused:?}");
         assert!(
-            refused.status == 409 && refused.text().contains("holds files"),
+            refused.text().contains("holds files"),
             "{method} {path}: {refused:?}"
         );
     }
@@ -453,12 +447,12 @@ async fn get_resumes_a_part_of_the_same_version_and_discards_any_other() {
         fs::write(&part, left).unwrap();
         let before = metric(&owner, "ringfort_file_read_bytes_total").await;
         let ended = file_command(&node, &["get", "firmware", "a.img"]);
+        assert!(ended.code == 0, "{ended:?}");
         assert!(
-            ended.code == 0
-                && fs::read(dir.path().join("a.img")).unwrap() == bytes
-                && !part.exists(),
+            fs::read(dir.path().join("a.img")).unwrap() == bytes,
             "{ended:?}"
         );
+        assert!(!part.exists(), "{ended:?}");
         assert_eq!(
             metric(&owner, "ringfort_file_read_bytes_total").await - before,
             fetched as u64
@@ -474,7 +468,8 @@ async fn get_resumes_a_part_of_the_same_version_and_discards_any_other() {
             .err
             .contains("create none --kind file`")
     );
-    assert!(fs::read(dir.path().join("a.img")).unwrap() == bytes && !part.exists());
+    assert!(fs::read(dir.path().join("a.img")).unwrap() == bytes);
+    assert!(!part.exists());
     assert_eq!(
         file_command(&node, &["put", "firmware", "a.img", "a.img", "--if-absent"]).code,
         65

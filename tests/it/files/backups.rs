@@ -96,9 +96,7 @@ async fn a_backup_of_format_three_with_files_is_restored_for_ever() {
         2
     );
     let file = get(&owner, FILE).await;
-    assert!(
-        file.text() == "ringfort\n".repeat(10_000)
-            && file.header("content-type") == Some("text/plain")
-    );
+    assert!(file.text() == "ringfort\n".repeat(10_000));
+    assert!(file.header("content-type") == Some("text/plain"));
     assert_eq!(get(&owner, "/v1/files/firmware/%FF").await.text(), "");
 }

@@ -124,10 +124,8 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     write(&device(&node, &factory, "meter-3").await, "meter-3").await;
     let out = run_manual(include_str!("../../../docs/operation/devices.md"), &node).await;
     assert_eq!(listed(&node.owner(), "search=meter").await, [""; 0]);
-    assert!(
-        out.contains("Reader") && out.contains("state: not_seen; last contact: none"),
-        "{out}"
-    );
+    assert!(out.contains("Reader"), "{out}");
+    assert!(out.contains("state: not_seen; last contact: none"), "{out}");
 
     // A removed fleet takes its ids along, also from the disk.
     let owner = node.owner();
@@ -434,11 +432,8 @@ async fn a_device_of_the_app_is_listed_with_the_alarm_of_its_object() {
     );
     for path in ["/devices", "/fleets/meters", "/application/objects"] {
         let page = call(&owner, "GET", path, &[], "").await;
-        assert!(
-            page.text().contains("m-dry") && page.text().contains("leak"),
-            "{path}: {}",
-            page.text()
-        );
+        assert!(page.text().contains("m-dry"), "{path}: {}", page.text());
+        assert!(page.text().contains("leak"), "{path}: {}", page.text());
     }
 }
 
@@ -469,10 +464,8 @@ mod long {
             let began = Instant::now();
             let page = call(&owner, "GET", path, &[], "").await;
             eprintln!("{path}: {:?}", began.elapsed());
-            assert!(
-                page.text().contains(expected) && !page.text().contains("is left out"),
-                "{path}"
-            );
+            assert!(page.text().contains(expected), "{path}");
+            assert!(!page.text().contains("is left out"), "{path}");
         }
 
         let known = get(&owner, "devices").await["counts"]["known"]

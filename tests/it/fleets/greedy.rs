@@ -319,17 +319,13 @@ async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
     eprintln!(
         "{rounds} rounds of others; the device got {statuses:?}; MiB of memory and disk by sixth of the run: {samples:?}"
     );
-    assert!(
-        statuses.contains_key(&200) && statuses.contains_key(&429),
-        "{statuses:?}"
-    );
+    assert!(statuses.contains_key(&200), "{statuses:?}");
+    assert!(statuses.contains_key(&429), "{statuses:?}");
     // A short run ends before the device has used up its volume.
     if seconds >= 60 {
         let (memory_before, disk_before) = samples[&3];
         let (memory, disk) = samples[&5];
-        assert!(
-            memory <= memory_before + 32 && disk <= disk_before + 8,
-            "{samples:?}"
-        );
+        assert!(memory <= memory_before + 32, "{samples:?}");
+        assert!(disk <= disk_before + 8, "{samples:?}");
     }
 }

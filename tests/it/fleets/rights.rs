@@ -42,10 +42,8 @@ async fn a_device_reads_only_its_document_and_only_what_is_or_was_in_force() {
             "document:hours",
         ],
     );
-    assert!(
-        token.code == 0 && !token.err.contains("warning"),
-        "{token:?}"
-    );
+    assert!(token.code == 0, "{token:?}");
+    assert!(!token.err.contains("warning"), "{token:?}");
     for reader in [
         device(&node, &factory, "m1").await,
         client(&node.url().await, Some(token.out.trim())),
@@ -216,10 +214,8 @@ async fn a_pattern_that_opens_nothing_gets_a_warning() {
                 area,
             ],
         );
-        assert!(
-            made.code == 0 && made.err.contains(warning),
-            "{area}: {made:?}"
-        );
+        assert!(made.code == 0, "{area}: {made:?}");
+        assert!(made.err.contains(warning), "{area}: {made:?}");
     }
     let fleet =
         json!({ "keys": definition(&factory)["keys"], "read": ["confg/{id}/", "config/{id}/"] });
@@ -227,10 +223,8 @@ async fn a_pattern_that_opens_nothing_gets_a_warning() {
         .await
         .json()["warnings"]
         .take();
-    assert!(
-        warnings.as_array().unwrap().len() == 1 && warnings.to_string().contains("`confg`"),
-        "{warnings}"
-    );
+    assert!(warnings.as_array().unwrap().len() == 1, "{warnings}");
+    assert!(warnings.to_string().contains("`confg`"), "{warnings}");
 }
 
 #[tokio::test]

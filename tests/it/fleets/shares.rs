@@ -128,10 +128,8 @@ async fn a_device_writes_no_more_than_its_volume() {
     }
     assert_eq!(statuses, [200, 200, 200, 200, 429, 429]);
     let refused = write(&greedy, "m1").await;
-    assert!(
-        refused.problem().1 == "volume_used_up" && refused.header("retry-after").is_some(),
-        "{refused:?}"
-    );
+    assert!(refused.problem().1 == "volume_used_up", "{refused:?}");
+    assert!(refused.header("retry-after").is_some(), "{refused:?}");
     let batch =
         json!({ "ops": [{ "op": "put", "bucket": "readings", "key": "m1/b", "value": 1 }] });
     assert_eq!(
@@ -175,10 +173,8 @@ async fn a_device_invents_no_life_and_its_refused_states_are_few() {
         Value::Null,
     )
     .await;
-    assert!(
-        invented.status == 403 && invented.text().contains("no heartbeat"),
-        "{invented:?}"
-    );
+    assert!(invented.status == 403, "{invented:?}");
+    assert!(invented.text().contains("no heartbeat"), "{invented:?}");
     assert!(
         !get(&node.owner(), "programs")
             .await
@@ -309,11 +305,11 @@ async fn an_odd_value_of_one_device_hides_no_other() {
         &["kv", "ls", "online", "--values"],
     ] {
         let listed = run(&node, words);
+        assert!(listed.code == 0, "{listed:?}");
         assert!(
-            listed.code == 0
-                && ["deep", "huge", "plain"]
-                    .iter()
-                    .all(|id| listed.out.contains(id)),
+            ["deep", "huge", "plain"]
+                .iter()
+                .all(|id| listed.out.contains(id)),
             "{listed:?}"
         );
     }
@@ -408,11 +404,8 @@ async fn an_id_that_departs_through_any_machine_leaves_the_share_of_its_device_a
         json!({ "ops": [{ "op": "x".repeat(1 << 20) }] }),
     )
     .await;
-    assert!(
-        quoted.status / 100 == 4 && quoted.body.len() < 10_000,
-        "{} bytes",
-        quoted.body.len()
-    );
+    assert!(quoted.status / 100 == 4, "{} bytes", quoted.body.len());
+    assert!(quoted.body.len() < 10_000, "{} bytes", quoted.body.len());
 }
 
 #[tokio::test]

@@ -92,10 +92,8 @@ async fn tokens_of_pyjwt_work_and_no_bad_one_does() {
             "config",
         ],
     );
-    assert!(
-        private.code == 65 && private.err.contains("private key"),
-        "{private:?}"
-    );
+    assert!(private.code == 65, "{private:?}");
+    assert!(private.err.contains("private key"), "{private:?}");
 }
 
 #[tokio::test]
@@ -167,8 +165,9 @@ async fn a_device_reaches_only_its_own_part_by_any_route() {
         ("GET", "fleets", 403),
     ] {
         let reply = ask(&m1, method, path, Value::Null).await;
+        assert!(reply.status == status, "{method} {path}: {reply:?}");
         assert!(
-            reply.status == status && (status != 200 || !reply.text().contains("s3cret")),
+            status != 200 || !reply.text().contains("s3cret"),
             "{method} {path}: {reply:?}"
         );
     }
@@ -231,7 +230,8 @@ async fn odd_ids_and_equal_idempotency_keys_do_not_join_two_devices() {
                 .take(),
         );
     }
-    assert!(names[0].is_string() && names[0] != names[1], "{names:?}");
+    assert!(names[0].is_string(), "{names:?}");
+    assert!(names[0] != names[1], "{names:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -315,10 +315,8 @@ async fn a_block_shuts_one_device_out_on_all_machines_and_ends_its_streams() {
         "",
     )
     .await;
-    assert!(
-        page.text().contains("Unblock") && page.text().contains("m1/now"),
-        "{page:?}"
-    );
+    assert!(page.text().contains("Unblock"), "{page:?}");
+    assert!(page.text().contains("m1/now"), "{page:?}");
     check_bundle_hides_names(&nodes[0]).await;
 
     check_blocks_survive_a_restore(dir.path(), &nodes[0], &factory, count).await;
@@ -573,12 +571,9 @@ async fn a_load_run_acts_as_a_fleet_over_https_within_the_configured_connections
         "--seconds",
         "4",
     ]);
-    assert!(
-        waited["waiting"]["served"] == 20
-            && waited["waiting"]["answered"] != 0
-            && waited["waiting"]["retries"] == 0,
-        "{waited}"
-    );
+    assert!(waited["waiting"]["served"] == 20, "{waited}");
+    assert!(waited["waiting"]["answered"] != 0, "{waited}");
+    assert!(waited["waiting"]["retries"] == 0, "{waited}");
     // A run ends with its last request, which this seed puts near the end of the time.
     assert_ne!(
         load(&[
@@ -639,8 +634,9 @@ async fn a_backup_with_a_fleet_and_a_setting_is_restored_as_it_was_written() {
         201
     );
     let refused = restore().await;
+    assert!(refused.status == 422, "{refused:?}");
     assert!(
-        refused.status == 422 && refused.text().contains("could reach `config/shared/`"),
+        refused.text().contains("could reach `config/shared/`"),
         "{refused:?}"
     );
     assert_eq!(

@@ -136,7 +136,12 @@ async fn a_body_that_breaks_off_by_a_panic_never_looks_whole_and_nobody_else_not
             .await
             .unwrap();
         assert!(
-            bytes.starts_with(b"HTTP/1.1 200") && bytes.len() < whole.body.len(),
+            bytes.starts_with(b"HTTP/1.1 200"),
+            "{word}: {} bytes",
+            bytes.len()
+        );
+        assert!(
+            bytes.len() < whole.body.len(),
             "{word}: {} bytes",
             bytes.len()
         );

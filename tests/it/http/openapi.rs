@@ -259,10 +259,8 @@ fn every_route_is_described_in_full() {
             let schema = parameter["schema"]
                 .as_object()
                 .unwrap_or_else(|| panic!("{name}: {parameter}"));
-            assert!(
-                !schema.is_empty() && parameter.get("example").is_some(),
-                "{name}: {parameter}"
-            );
+            assert!(!schema.is_empty(), "{name}: {parameter}");
+            assert!(parameter.get("example").is_some(), "{name}: {parameter}");
         }
         for (media, content) in operation["requestBody"]["content"]
             .as_object()

@@ -209,9 +209,10 @@ fn the_test_names_each_obstacle(network: &Network) {
     network.run("ringfort config set call_proxy http://plant:mistyped@proxy.example:3128");
     let said = network.test_fails(&["check the login in `call_proxy`"]);
     assert!(
-        said.matches("answers 407").count() == 2 && !said.contains("mistyped"),
+        said.matches("answers 407").count() == 2,
         "HTTPS and HTTP: {said}"
     );
+    assert!(!said.contains("mistyped"), "HTTPS and HTTP: {said}");
 
     network.run("echo http://plant:tall%40ships@proxy.example:3128 > url; ringfort config set call_proxy --file url");
     network.run("ringfort config set may_call erp.example:443,erp.example:8443");
@@ -379,10 +380,8 @@ async fn an_exempt_server_is_called_directly(network: &Network) {
     network.test_fails(&["No route to host"]);
     network.block_route("delete");
     let said = network.run("ringfort config test calls");
-    assert!(
-        said.contains(":80 (direct)") && said.contains("erp.example:443 (through"),
-        "{said}"
-    );
+    assert!(said.contains(":80 (direct)"), "{said}");
+    assert!(said.contains("erp.example:443 (through"), "{said}");
     let request = network
         .move_sink(&format!("http://{outside}"), "/direct", "")
         .await;

@@ -206,20 +206,16 @@ async fn the_summary_is_what_the_console_shows_and_has_no_secret_text_or_name() 
     }
     for (name, bytes) in files {
         let text = String::from_utf8_lossy(&bytes);
-        assert!(
-            !text.contains("signature-of") && !text.contains("[not declared]"),
-            "{name}"
-        );
+        assert!(!text.contains("signature-of"), "{name}");
+        assert!(!text.contains("[not declared]"), "{name}");
     }
 
     let page = Browser::signed_in(&site, "reader", &["support"])
         .await
         .page("/support/check-ins")
         .await;
-    assert!(
-        page.contains(sent["crashes"][0]["fingerprint"].as_str().unwrap())
-            && !page.contains("signature-of")
-    );
+    assert!(page.contains(sent["crashes"][0]["fingerprint"].as_str().unwrap()));
+    assert!(!page.contains("signature-of"));
 }
 
 #[tokio::test]
@@ -324,7 +320,8 @@ async fn a_hub_that_fails_is_named_raises_an_alarm_and_fails_no_request() {
         tokio::select! { _view = failing => {}, () = writing => {} }
 
         let page = console.page("/support/check-ins").await;
-        assert!(page.contains(cause) && !page.contains("intranet"), "{page}");
+        assert!(page.contains(cause), "{page}");
+        assert!(!page.contains("intranet"), "{page}");
     };
 
     let escape = json!({ "hub": 1, "app": { "version": "9", "key": "../intranet", "sha256": "00".repeat(32) } });
@@ -402,8 +399,9 @@ async fn a_summary_that_the_relay_has_not_taken_is_a_failure_and_is_not_queued()
     set(&site.owner(), "hub_url", "mailto:sites@vendor.example").await;
 
     let refused = cli::run(&site, &["hub", "check-in"]);
+    assert!(refused.code != 0, "{refused:?}");
     assert!(
-        refused.code != 0 && refused.err.contains("the relay is not reached"),
+        refused.err.contains("the relay is not reached"),
         "{refused:?}"
     );
     assert!(!vendor.path("data/bundles/mail").exists());
@@ -433,10 +431,8 @@ async fn the_test_of_the_settings_refuses_the_port_of_the_hubs_pages() {
     )
     .await;
     let tested = cli::run(&site, &["config", "test", "hub"]);
-    assert!(
-        tested.code != 0 && tested.out.contains("not that of its pages"),
-        "{tested:?}"
-    );
+    assert!(tested.code != 0, "{tested:?}");
+    assert!(tested.out.contains("not that of its pages"), "{tested:?}");
 }
 
 #[tokio::test]
@@ -454,9 +450,10 @@ async fn the_summary_counts_the_repeats_of_a_crash() {
     let counting = async || Some(crash().await).filter(|it| it["count"] == 6);
     let counted = eventually_within(Duration::from_secs(150), "the repeats", counting).await;
     assert!(
-        counted["last"].as_str() > first["last"].as_str() && counted["first"] == first["first"],
+        counted["last"].as_str() > first["last"].as_str(),
         "{counted}"
     );
+    assert!(counted["first"] == first["first"], "{counted}");
 
     // The next regular save is a minute away.
     assert_eq!(call(&caller, "POST", "/app/", &[], "c").await.status, 500);

@@ -51,10 +51,8 @@ async fn the_guide_leads_from_two_new_machines_to_a_bundle_and_an_installed_offe
         .replace("7443", "any");
 
     let printed = output_of(shell(dir.path(), &script));
-    assert!(
-        printed.contains("report.html") && printed.contains("rooms 0.1.0 is in force"),
-        "{printed}"
-    );
+    assert!(printed.contains("report.html"), "{printed}");
+    assert!(printed.contains("rooms 0.1.0 is in force"), "{printed}");
 }
 
 #[tokio::test]

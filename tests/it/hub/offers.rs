@@ -172,7 +172,8 @@ async fn the_window_installs_no_unsigned_older_or_wider_package() {
     flate2::read::MultiGzDecoder::new(&*compressed)
         .read_to_string(&mut backup)
         .unwrap();
-    assert!(backup.contains("\"check_in_every\"") && !backup.contains("\"update_window\""));
+    assert!(backup.contains("\"check_in_every\""));
+    assert!(!backup.contains("\"update_window\""));
 }
 
 #[tokio::test]

@@ -381,10 +381,10 @@ async fn an_index_follows_a_dotted_path_reads_decimal_commas_and_says_what_it_le
 
     let unclear = run("index create parts kg --number").err;
     assert!(
-        unclear.contains("1 of the first 3 values, such as `1,250`")
-            && unclear.contains("--decimal-comma"),
+        unclear.contains("1 of the first 3 values, such as `1,250`"),
         "{unclear}"
     );
+    assert!(unclear.contains("--decimal-comma"), "{unclear}");
     assert_eq!(run("kv find parts kg --from 12.5").out, "a\nc\n");
     assert!(
         !run("index create parts kg --decimal-comma")

@@ -235,10 +235,8 @@ async fn a_token_has_no_number_for_a_name() {
         let document = json!({ "name": name, "scopes": ["data"] }).to_string();
         let refused = call(&owner, "POST", "/v1/tokens", &[], document).await;
         assert_eq!(refused.problem(), (422, "bad_name".to_owned()), "{name}");
-        assert!(
-            refused.text().contains("more than a number")
-                && refused.text().contains("nothing was changed")
-        );
+        assert!(refused.text().contains("more than a number"));
+        assert!(refused.text().contains("nothing was changed"));
     }
     for name in ["1a", "t1", "1-2"] {
         assert!(
@@ -302,11 +300,9 @@ async fn a_token_opens_what_its_scopes_name_until_it_ends() {
         .map(|one| one["name"].clone())
         .collect();
     assert_eq!(names, ["device", "reader", "writer", "operator", "brief"]);
-    assert!(
-        !list.text().contains(&secret)
-            && !list.text().contains("hash")
-            && !list.text().contains("rf_")
-    );
+    assert!(!list.text().contains(&secret));
+    assert!(!list.text().contains("hash"));
+    assert!(!list.text().contains("rf_"));
     assert!(!node.log().contains(&secret));
 
     assert_eq!(
@@ -466,9 +462,8 @@ async fn a_refusal_tells_nothing_of_what_is_there_and_is_logged() {
     );
     let refused =
         |line: &str| line.contains("a caller's rights were not enough") && line.contains("device");
-    assert!(
-        node.log().lines().any(refused) && node.log().contains("a token or session was refused")
-    );
+    assert!(node.log().lines().any(refused));
+    assert!(node.log().contains("a token or session was refused"));
     assert!(!node.log().contains("rf_"));
 }
 
@@ -507,7 +502,8 @@ async fn users_have_passwords_that_nobody_can_read() {
         (users.len(), &users[0]["name"], &users[0]["scopes"]),
         (1, &json!("ann"), &json!(["admin"]))
     );
-    assert!(!list.text().contains("argon2") && !node.log().contains("correct horse"));
+    assert!(!list.text().contains("argon2"));
+    assert!(!node.log().contains("correct horse"));
     assert_eq!(
         call(&owner, "DELETE", "/v1/users/ann", &[], "")
             .await
@@ -577,8 +573,9 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
         }
         let reply = knock(&admin, route).await;
         let owners = matches!(route.need, Need::Owner | Need::Site);
+        assert!((reply.status == 403) == owners, "{named}: {}", reply.status);
         assert!(
-            (reply.status == 403) == owners && ![401, 405].contains(&reply.status),
+            ![401, 405].contains(&reply.status),
             "{named}: {}",
             reply.status
         );
@@ -679,7 +676,8 @@ async fn what_the_node_says_of_itself_is_so() {
         let (series, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("{line}"));
         assert!(value.parse::<f64>().is_ok(), "{line}");
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-        assert!(labels.ends_with('}') && is_ours(name), "{line}");
+        assert!(labels.ends_with('}'), "{line}");
+        assert!(is_ours(name), "{line}");
         assert!(
             name.chars()
                 .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'),
@@ -695,10 +693,8 @@ async fn what_the_node_says_of_itself_is_so() {
         }
         assert!(names.insert(series.to_owned()), "twice: {line}");
     }
-    assert!(
-        names.len() > 10 && metrics.text().ends_with('\n'),
-        "{names:?}"
-    );
+    assert!(names.len() > 10, "{names:?}");
+    assert!(metrics.text().ends_with('\n'), "{names:?}");
 
     let status = node.status().await;
     let worker = status["worker_pid"].as_u64().unwrap();

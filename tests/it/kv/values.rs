@@ -89,7 +89,8 @@ async fn a_value_comes_back_as_it_was_sent_and_its_receipt_says_where_it_is() {
         read.header("content-type"),
         Some("text/plain; charset=utf-8")
     );
-    assert!(read.header("etag").unwrap().starts_with('"') && !read.context().is_empty());
+    assert!(read.header("etag").unwrap().starts_with('"'));
+    assert!(!read.context().is_empty());
     assert!(read.header("ringfort-age-ms").is_none());
     let local = get(&client, "/v1/kv/s/k?consistency=local").await;
     assert!(
@@ -917,10 +918,8 @@ async fn nothing_that_a_browser_could_execute_goes_out_as_such() {
         .await;
         let read = get(&client, "/v1/kv/l/k").await;
         assert_eq!(read.header("content-type"), Some(content_type));
-        assert!(
-            read.header("ringfort-content-type").is_none()
-                && read.header("content-disposition").is_none()
-        );
+        assert!(read.header("ringfort-content-type").is_none());
+        assert!(read.header("content-disposition").is_none());
     }
     stored(
         &client,

@@ -78,9 +78,10 @@ async fn what_does_not_fit_changes_nothing([a, b, _]: &[Client; 3]) {
     for (patch, status, code, word) in refusals {
         let refused = send(b, "visitors/ann", &[], patch).await;
         assert!(
-            refused.problem() == (status, code.to_owned()) && refused.text().contains(word),
+            refused.problem() == (status, code.to_owned()),
             "{refused:?}"
         );
+        assert!(refused.text().contains(word), "{refused:?}");
     }
     check_other_refusals(a, b).await;
     assert_eq!(
@@ -133,10 +134,8 @@ async fn check_other_refusals(a: &Client, b: &Client) {
     ];
     for (method, path, body, word) in others {
         let refused = ask(b, method, path, body).await;
-        assert!(
-            [409, 422].contains(&refused.status) && refused.text().contains(word),
-            "{path}: {refused:?}"
-        );
+        assert!([409, 422].contains(&refused.status), "{path}: {refused:?}");
+        assert!(refused.text().contains(word), "{path}: {refused:?}");
     }
 }
 

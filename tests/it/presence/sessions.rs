@@ -232,7 +232,11 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
                 let device: usize = event["key"].as_str().unwrap().parse().unwrap();
                 let silence = fleet.renewed.borrow()[&device].elapsed();
                 assert!(
-                    fleet.is_killed.get() && falls_silent(device),
+                    fleet.is_killed.get(),
+                    "{device} departed {silence:?} after a renewal"
+                );
+                assert!(
+                    falls_silent(device),
                     "{device} departed {silence:?} after a renewal"
                 );
                 departed
@@ -272,10 +276,10 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
         for one in listed {
             let has_stayed =
                 time::parse_rfc3339(one["since"].as_str().unwrap()).unwrap() <= killed_ms;
+            assert!(has_stayed, "{one}");
+            assert!(one["state"] == "present", "{one}");
             assert!(
-                has_stayed
-                    && one["state"] == "present"
-                    && !falls_silent(one["id"].as_str().unwrap().parse().unwrap()),
+                !falls_silent(one["id"].as_str().unwrap().parse().unwrap()),
                 "{one}"
             );
         }

@@ -46,10 +46,8 @@ async fn one_program_holds_an_id_and_its_saves_stay_in_order() {
         (rival.header("ringfort-holder"), &told["holder"]["name"]),
         (Some("http://one.example"), &json!("one"))
     );
-    assert!(
-        told["since"].is_string() && told["silent_ms"].is_u64(),
-        "{told}"
-    );
+    assert!(told["since"].is_string(), "{told}");
+    assert!(told["silent_ms"].is_u64(), "{told}");
     let next = eventually("a next", async || {
         Some(get(&admin, "/a").await["next"].clone()).filter(Value::is_object)
     })

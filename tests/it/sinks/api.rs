@@ -141,10 +141,8 @@ async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
         let mut document = json!({ "buckets": ["orders"], "to": shop.receiver.url });
         document[field] = value;
         let refused = ask(&shop.client, "PUT", "sinks/erp", document).await;
-        assert!(
-            refused.status == status && refused.text().contains(cause),
-            "{field}: {refused:?}"
-        );
+        assert!(refused.status == status, "{field}: {refused:?}");
+        assert!(refused.text().contains(cause), "{field}: {refused:?}");
     }
     assert_eq!(get(&shop.client, "sinks").await, json!({ "sinks": [] }));
     shop.push(Value::Null).await;
@@ -154,12 +152,9 @@ async fn wrong_input_is_refused_with_its_cause_and_changes_nothing() {
         "name=b&buckets=orders&to=pull&keep=soon&secret=private",
     )
     .await;
-    assert!(
-        wrong.status == 422
-            && wrong.text().contains(r#"value="soon""#)
-            && !wrong.text().contains("private"),
-        "{wrong:?}"
-    );
+    assert!(wrong.status == 422, "{wrong:?}");
+    assert!(wrong.text().contains(r#"value="soon""#), "{wrong:?}");
+    assert!(!wrong.text().contains("private"), "{wrong:?}");
     assert_eq!(
         submit(&shop.client, "/sinks", "name=erp&buckets=orders&to=pull")
             .await
@@ -241,8 +236,9 @@ async fn check_refused_operations(shop: &Shop) {
         ("DELETE", "buckets/orders", Value::Null, 409, "sink"),
     ] {
         let refused = ask(&shop.client, method, path, body).await;
+        assert!(refused.status == status, "{method} {path}: {refused:?}");
         assert!(
-            refused.status == status && refused.text().contains(cause),
+            refused.text().contains(cause),
             "{method} {path}: {refused:?}"
         );
     }

@@ -271,10 +271,11 @@ async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     let dir = cluster.dir.path();
     let bucket = sinks::exported(cluster).await.unwrap();
     assert!(
-        bucket.len() as u64 == changes() / 8 && bucket == database.items(),
+        bucket.len() as u64 == changes() / 8,
         "{} keys",
         bucket.len()
     );
+    assert!(bucket == database.items(), "{} keys", bucket.len());
     assert!(balance_closes(&client, database).await);
 
     let lost =
@@ -282,10 +283,8 @@ async fn check_receiver(cluster: &Cluster, database: &Postgres) {
     assert!(!balance_closes(&client, database).await);
     fs::write(dir.join("have"), database.ask("SELECT id FROM events")).unwrap();
     let compared = run(cluster, "sink balance erp --have have").await;
-    assert!(
-        compared.code != 0 && compared.out.trim() == lost,
-        "{lost}: {compared:?}"
-    );
+    assert!(compared.code != 0, "{lost}: {compared:?}");
+    assert!(compared.out.trim() == lost, "{lost}: {compared:?}");
     fs::write(dir.join("missing"), compared.out).unwrap();
     assert_eq!(run(cluster, "sink resend erp --ids missing").await.code, 0);
     eventually("the resent event", async || {

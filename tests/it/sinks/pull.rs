@@ -41,7 +41,8 @@ async fn a_lease_ends_and_a_confirmation_survives_a_kill() {
     };
     let (held, ()) = tokio::join!(next(&shop.client, "queue", "&limit=1&lease=1h"), late);
     let abandoned = next(&shop.client, "queue", "&lease=1s").await;
-    assert!(ids(&held).len() == 1 && ids(&held).is_disjoint(&ids(&abandoned)));
+    assert!(ids(&held).len() == 1);
+    assert!(ids(&held).is_disjoint(&ids(&abandoned)));
     let mut confirmed = BTreeSet::new();
     while confirmed.len() < 9 {
         let batch = next(&shop.client, "queue", "&limit=4").await;

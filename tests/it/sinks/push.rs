@@ -102,8 +102,9 @@ async fn every_kind_of_write_arrives(clients: &[Client], receiver: &Receiver) {
         "the values in between too"
     );
     for event in &events {
+        assert!(event["specversion"] == "1.0", "{event}");
         assert!(
-            event["specversion"] == "1.0" && event["source"].as_str().unwrap().ends_with("/orders"),
+            event["source"].as_str().unwrap().ends_with("/orders"),
             "{event}"
         );
     }
@@ -219,15 +220,12 @@ async fn single_events_carry_any_key_and_value_under_a_given_secret() {
         (&of("%FF%00")["keybase64"], bytes(of("%FF%00"))),
         (&json!("/wA="), values[0].2.to_vec())
     );
-    assert!(
-        of("Köln")["data"] == "two\nlines" && of("Köln")["expirytime"].is_string(),
-        "{}",
-        of("Köln")
-    );
+    assert!(of("Köln")["data"] == "two\nlines", "{}", of("Köln"));
+    assert!(of("Köln")["expirytime"].is_string(), "{}", of("Köln"));
     assert_eq!(of("pretty")["data"], json!({ "a": 1 }));
-    assert!(
-        bytes(of("broken")) == b"{" && bytes(of("empty")).is_empty() && bytes(of("large")) == large
-    );
+    assert!(bytes(of("broken")) == b"{");
+    assert!(bytes(of("empty")).is_empty());
+    assert!(bytes(of("large")) == large);
     assert_eq!(of("large")["datacontenttype"], "image/png");
     assert!(
         shop.receiver
@@ -272,10 +270,8 @@ async fn a_rejected_event_is_parked_and_blocks_no_other() {
     .await;
     let parked = [&first["parked"][0], &second["parked"][0]];
     let [seven, nine] = ["k7", "k9"].map(|key| *parked.iter().find(|it| it["key"] == key).unwrap());
-    assert!(
-        seven["event"]["data"] == 7 && seven["why"].as_str().unwrap().contains("422"),
-        "{seven}"
-    );
+    assert!(seven["event"]["data"] == 7, "{seven}");
+    assert!(seven["why"].as_str().unwrap().contains("422"), "{seven}");
     assert!(shop.run("sink parked erp", 0).out.contains("no such item"));
     shop.run("sink rm erp", 65);
     shop.receiver.answer_with(204);
@@ -416,9 +412,10 @@ async fn a_dead_receiver_raises_an_alarm_and_a_full_log_refuses_writes_until_it_
     })
     .await;
     assert!(
-        sink["last_error"].as_str().unwrap().contains("401") && sink["oldest"].is_string(),
+        sink["last_error"].as_str().unwrap().contains("401"),
         "{sink}"
     );
+    assert!(sink["oldest"].is_string(), "{sink}");
     let mut stored = 1;
     let refused = poll_fast("a full log", async || {
         let reply = write(format!("kv/orders/{stored}")).await;

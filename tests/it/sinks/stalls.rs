@@ -112,10 +112,9 @@ async fn an_event_that_breaks_the_receiver_holds_up_no_other_and_an_operator_par
     assert!(shop.run("sink waiting erp", 0).out.contains(&second));
     let operator = Browser::signed_in(&shop.node, "operator", &["operate", "data"]).await;
     let page = operator.page("/sinks/erp").await;
-    assert!(
-        page.contains(&second) && page.contains("poison") && !page.contains("<b>poison"),
-        "{page}"
-    );
+    assert!(page.contains(&second), "{page}");
+    assert!(page.contains("poison"), "{page}");
+    assert!(!page.contains("<b>poison"), "{page}");
     assert_eq!(
         operator
             .post("/sinks/erp/park", &[("id", &first)])

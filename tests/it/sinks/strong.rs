@@ -39,7 +39,8 @@ async fn every_acknowledged_write_arrives_under_faults_and_no_refused_one() {
         (table(&receiver.events()) == exported(&cluster).await?).then_some(())
     })
     .await;
-    assert!(!writes.refused.is_empty() && arrived().is_disjoint(&writes.refused));
+    assert!(!writes.refused.is_empty());
+    assert!(arrived().is_disjoint(&writes.refused));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

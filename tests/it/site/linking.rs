@@ -309,10 +309,8 @@ async fn the_console_links_compares_and_unlinks() {
         plant.post("/site/link", &[("line", line)]).await.status,
         303
     );
-    assert!(
-        plant.page("/site").await.contains("only receives")
-            && office.page("/site").await.contains("Outgoing")
-    );
+    assert!(plant.page("/site").await.contains("only receives"));
+    assert!(office.page("/site").await.contains("Outgoing"));
     assert!(
         office
             .post("/site/compare", &[])

@@ -128,10 +128,8 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
         2 * count,
         healed.elapsed()
     );
-    assert!(
-        values.keys().all(|key| !key.contains("gone")) && values.len() == 10 * count,
-        "{values:?}"
-    );
+    assert!(values.keys().all(|key| !key.contains("gone")), "{values:?}");
+    assert!(values.len() == 10 * count, "{values:?}");
     let says = |key: &str, text: &str| {
         values[key].iter().any(|row| {
             row.contains(&ringfort::base::codec::base64(
@@ -139,15 +137,12 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
             ))
         })
     };
-    assert!(
-        says("lww/both0", "plant") && !says("lww/both0", "office") && says("lww/revived0", "again"),
-        "{values:?}"
-    );
-    assert!(
-        says("siblings/both0", "plant")
-            && says("siblings/both0", "office")
-            && says("siblings/revived0", "again")
-    );
+    assert!(says("lww/both0", "plant"), "{values:?}");
+    assert!(!says("lww/both0", "office"), "{values:?}");
+    assert!(says("lww/revived0", "again"), "{values:?}");
+    assert!(says("siblings/both0", "plant"));
+    assert!(says("siblings/both0", "office"));
+    assert!(says("siblings/revived0", "again"));
 
     let sent = metric_sum(&all, "ringfort_site_keys_sent_total").await;
     let tombstones = (all.len() * (4 * count + 1)) as u64;
@@ -165,7 +160,8 @@ async fn cut_and_heal(offices: &[Client], plants: &[Client], line: &Line, count:
         sent,
         "equal sites send no change"
     );
-    assert!(!has_alarm(office, "site_failing").await && !has_alarm(plant, "site_failing").await);
+    assert!(!has_alarm(office, "site_failing").await);
+    assert!(!has_alarm(plant, "site_failing").await);
 }
 
 async fn check_backlog_while_cut(offices: &[Client], plants: &[Client], count: usize) {
@@ -183,10 +179,8 @@ async fn check_backlog_while_cut(offices: &[Client], plants: &[Client], count: u
             link["outgoing"]["waiting"].as_u64().unwrap() >= 6 * count as u64,
             "{link}"
         );
-        assert!(
-            link["last_error"].is_string() && link["outgoing"]["oldest"].is_string(),
-            "{link}"
-        );
+        assert!(link["last_error"].is_string(), "{link}");
+        assert!(link["outgoing"]["oldest"].is_string(), "{link}");
     }
     // Tombstones of an unlinked bucket show that purges have had their chance on both sites.
     for (site, nodes) in [(office, offices), (plant, plants)] {

@@ -68,10 +68,8 @@ mod long {
             async || (get(&owner, "kv/prices/bolt").await["price"] == "newer").then_some(());
         eventually_within(3 * TIMEOUT, "the new row", is_imported).await;
         let recovered = settled(&owner, "prices", 1).await;
-        assert!(
-            recovered["failure"].is_null() && recovered["runs"][0]["outcome"] == "ok",
-            "{recovered}"
-        );
+        assert!(recovered["failure"].is_null(), "{recovered}");
+        assert!(recovered["runs"][0]["outcome"] == "ok", "{recovered}");
         until_alarm(&owner, "source_failed", false).await;
     }
 }

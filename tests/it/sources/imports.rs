@@ -96,9 +96,9 @@ fn counts(source: &Value) -> [u64; 5] {
 #[track_caller]
 fn assert_fails(source: &Value, cause: &str) {
     let run = &source["runs"][0];
+    assert!(source["failure"].is_string(), "{cause}: {source}");
     assert!(
-        source["failure"].is_string()
-            && format!("{} {}", run["failure"], run["detail"]).contains(cause),
+        format!("{} {}", run["failure"], run["detail"]).contains(cause),
         "{cause}: {source}"
     );
 }
@@ -227,10 +227,9 @@ async fn another_machine_finishes_the_import_of_a_killed_one() {
     cluster.signal(runner, Signal::KILL);
     let source = settled(&other, "s", 1).await;
     let [added, changed, _, unchanged, _] = counts(&source);
-    assert!(
-        source["runs"][0]["by"] != by && added > 0 && unchanged > 0,
-        "{source}"
-    );
+    assert!(source["runs"][0]["by"] != by, "{source}");
+    assert!(added > 0, "{source}");
+    assert!(unchanged > 0, "{source}");
     assert_eq!(
         (added + changed + unchanged, &source["failure"]),
         (AIRPORTS, &Value::Null)
@@ -332,10 +331,8 @@ async fn what_does_not_arrive_whole_stores_nothing_and_says_why() {
         assert_fails(&eventually(cause, failed).await, cause);
     }
     assert_eq!(get(&site.client, "buckets").await, json!({ "buckets": [] }));
-    assert!(
-        site.alarm().await.unwrap().contains("5 more failed")
-            && !site.nginx.requests().contains("elsewhere")
-    );
+    assert!(site.alarm().await.unwrap().contains("5 more failed"));
+    assert!(!site.nginx.requests().contains("elsewhere"));
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(file.as_bytes()).unwrap();
     site.nginx.serve("late.csv", gzip.finish().unwrap());
@@ -439,10 +436,8 @@ async fn a_source_that_is_no_mirror_holds_a_cut_file_back_and_a_restore_keeps_it
         200
     );
     let source = get(&restored.owner(), "sources/s").await.to_string();
-    assert!(
-        source.contains(r#""no_header":"id,price""#) && source.contains(r#""skip_footer":1"#),
-        "{source}"
-    );
+    assert!(source.contains(r#""no_header":"id,price""#), "{source}");
+    assert!(source.contains(r#""skip_footer":1"#), "{source}");
 }
 
 #[tokio::test]
@@ -595,10 +590,8 @@ async fn a_mirror_owns_its_bucket_and_a_wrong_definition_is_refused() {
         let mut document = json!({ "from": "s.csv", "bucket": "t", "every": "1h" });
         document[field] = value;
         let refused = ask(&site.client, "PUT", "sources/t", document).await;
-        assert!(
-            refused.status == 422 && refused.text().contains(cause),
-            "{refused:?}"
-        );
+        assert!(refused.status == 422, "{refused:?}");
+        assert!(refused.text().contains(cause), "{refused:?}");
     }
     assert_eq!(
         ask(&site.client, "DELETE", "sources/s", Value::Null)
@@ -677,9 +670,10 @@ async fn secrets_and_file_content_reach_only_who_may_define_and_a_restore_pauses
     );
     let outcomes = get(&operator, "outcomes").await.to_string();
     assert!(
-        outcomes.contains("the file lacks the key column `id`") && !outcomes.contains("hidden"),
+        outcomes.contains("the file lacks the key column `id`"),
         "{outcomes}"
     );
+    assert!(!outcomes.contains("hidden"), "{outcomes}");
     shown += &part.to_string();
     assert!(
         !["=hidden", "has: hidden", TOKEN, "[not declared]"]
@@ -690,10 +684,8 @@ async fn secrets_and_file_content_reach_only_who_may_define_and_a_restore_pauses
 
     let backup = ask(&site.client, "GET", "backup", Value::Null).await.body;
     let text = std::io::read_to_string(flate2::read::GzDecoder::new(&backup[..])).unwrap();
-    assert!(
-        !text.contains(TOKEN) && !text.contains("source:s"),
-        "{text}"
-    );
+    assert!(!text.contains(TOKEN), "{text}");
+    assert!(!text.contains("source:s"), "{text}");
     let other = Node::start(&site.dir.path().join("e")).await;
     assert_eq!(
         call(&other.owner(), "POST", "/v1/restore", &[], backup)
@@ -730,12 +722,9 @@ async fn the_console_makes_changes_approves_and_removes_a_source() {
         site.nginx.url("private/s.csv")
     );
     let wrong = post("/sources", &format!("{fields}&every=soon&secret={TOKEN}")).await;
-    assert!(
-        wrong.status == 422
-            && wrong.text().contains(r#"value="soon""#)
-            && !wrong.text().contains(TOKEN),
-        "{wrong:?}"
-    );
+    assert!(wrong.status == 422, "{wrong:?}");
+    assert!(wrong.text().contains(r#"value="soon""#), "{wrong:?}");
+    assert!(!wrong.text().contains(TOKEN), "{wrong:?}");
     for status in [303, 409] {
         assert_eq!(
             post(
@@ -788,10 +777,8 @@ async fn the_console_makes_changes_approves_and_removes_a_source() {
     while !events.contains("event: beat") {
         events += &String::from_utf8_lossy(&live.piece().await.ok().flatten().unwrap());
     }
-    assert!(
-        events.contains("event: main") && events.contains("Table of runs"),
-        "{events}"
-    );
+    assert!(events.contains("event: main"), "{events}");
+    assert!(events.contains("Table of runs"), "{events}");
     assert_eq!(post("/sources/s/remove", "").await.status, 303);
     assert_eq!(get(&client, "sources").await, json!({ "sources": [] }));
 }
@@ -851,10 +838,8 @@ async fn the_examples_of_the_manual_run() {
             );
         }
     }
-    assert!(
-        printed.contains("3 added, 0 changed") && printed.contains("REJECTED"),
-        "{printed}"
-    );
+    assert!(printed.contains("3 added, 0 changed"), "{printed}");
+    assert!(printed.contains("REJECTED"), "{printed}");
     assert_equals(&site.client, "stations", "icao,name\nEDDF,Frankfurt\n").await;
     assert_equals(&site.client, "prices", &rows(0..3)).await;
     assert_equals(&site.client, "meters", &rows(0..3)).await;
@@ -1068,19 +1053,18 @@ async fn a_backup_leaves_out_the_secret_of_an_address_and_a_restore_says_so() {
     );
     let backup = call(&site.client, "GET", "/v1/backup", &[], "").await.body;
     let text = std::io::read_to_string(flate2::read::MultiGzDecoder::new(&backup[..])).unwrap();
-    assert!(
-        !text.contains("s3cret") && text.contains("year=2026"),
-        "{text}"
-    );
+    assert!(!text.contains("s3cret"), "{text}");
+    assert!(text.contains("year=2026"), "{text}");
     let fresh = Node::start(&site.dir.path().join("fresh")).await;
     let notes = call(&fresh.owner(), "POST", "/v1/restore", &[], backup)
         .await
         .json()["notes"]
         .to_string();
     assert!(
-        notes.contains("source s lacks the secret `X-Amz-Signature`") && notes.contains("sink erp"),
+        notes.contains("source s lacks the secret `X-Amz-Signature`"),
         "{notes}"
     );
+    assert!(notes.contains("sink erp"), "{notes}");
 }
 
 mod long {

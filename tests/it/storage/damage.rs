@@ -396,9 +396,8 @@ async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
         std::fs::write(damaged.join("identity").join(file), "damaged").unwrap();
         refuses_with(&damaged, &[("RINGFORT_PEER_LISTEN", "127.0.0.1:0")], file);
         let examined = crate::support::damage::doctor(&damaged, &[], "");
-        assert!(
-            !examined.status.success() && crate::support::damage::text(&examined).contains(file)
-        );
+        assert!(!examined.status.success());
+        assert!(crate::support::damage::text(&examined).contains(file));
     }
 }
 

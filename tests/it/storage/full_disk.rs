@@ -521,10 +521,8 @@ mod root {
                 "{document}"
             );
             let detail = document["detail"].as_str().unwrap();
-            assert!(
-                detail.contains("files (inodes)") && !detail.contains("MiB"),
-                "{document}"
-            );
+            assert!(detail.contains("files (inodes)"), "{document}");
+            assert!(!detail.contains("MiB"), "{document}");
             std::time::Instant::now() >= deadline
         })
         .await;
@@ -533,11 +531,8 @@ mod root {
             ..Readings::default()
         };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
-        assert!(
-            !has_alarm(&node, "index_slow").await && !has_alarm(&node, "index_failed").await,
-            "{}",
-            node.log()
-        );
+        assert!(!has_alarm(&node, "index_slow").await, "{}", node.log());
+        assert!(!has_alarm(&node, "index_failed").await, "{}", node.log());
         disk.remove_files();
         timing::until("writes are taken again", async || {
             wire.put("k", "after").await.unwrap().0 == 200

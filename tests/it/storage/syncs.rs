@@ -271,7 +271,8 @@ async fn fail_once(data: &Path, failing: u32) -> (usize, usize) {
     ];
     node = Node::start_with(data, &in_front, &[]).await;
     let told = write_until_refused(&node, &token).await;
-    assert!(!told.acked.is_empty() && !told.unknown.is_empty());
+    assert!(!told.acked.is_empty());
+    assert!(!told.unknown.is_empty());
     timing::until("the supervisor says how the worker ended", async || {
         node.log().contains("exit status: 74")
     })

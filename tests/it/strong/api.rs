@@ -495,8 +495,9 @@ async fn what_a_strong_bucket_cannot_do_is_refused_with_a_sentence() {
         ("POST", "site/invite", json!({ "buckets": ["s"] }), "strong"),
     ] {
         let refused = ask(&owner, method, path, body).await;
+        assert!(refused.status == 422, "{path}: {refused:?}");
         assert!(
-            refused.status == 422 && refused.json()["detail"].as_str().unwrap().contains(word),
+            refused.json()["detail"].as_str().unwrap().contains(word),
             "{path}: {refused:?}"
         );
     }
@@ -553,10 +554,8 @@ async fn what_a_strong_bucket_cannot_do_is_refused_with_a_sentence() {
     assert_eq!((&five["r"], &five["w"]), (&json!(3), &json!(3)));
     ask(&owner, "PUT", "buckets/plain", json!({})).await;
     let refused = put(&owner, "plain/k", &ABSENT, 1).await;
-    assert!(
-        refused.status == 422 && refused.text().contains("kind `strong`"),
-        "{refused:?}"
-    );
+    assert!(refused.status == 422, "{refused:?}");
+    assert!(refused.text().contains("kind `strong`"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -577,10 +576,8 @@ async fn the_manual_and_the_commands_work() {
     let stored = run("kv put accounts k one --if-absent", 0);
     let read = run("kv get accounts k --etag", 0).out;
     let (etag, value) = read.split_once('\n').unwrap();
-    assert!(
-        value == "one" && stored.err.contains(etag),
-        "{read} {stored:?}"
-    );
+    assert!(value == "one", "{read} {stored:?}");
+    assert!(stored.err.contains(etag), "{read} {stored:?}");
     run(
         &format!("kv put accounts k two --if-absent --if-match {etag}"),
         64,

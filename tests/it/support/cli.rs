@@ -90,10 +90,8 @@ pub fn run(node: &Node, words: &[&str]) -> Ended {
 #[track_caller]
 pub fn nothing_failed(run: &Ended) {
     let report = run.json();
-    assert!(
-        report["failed"] == 0 && report["answered"].as_u64().unwrap() > 0,
-        "{run:?}"
-    );
+    assert!(report["failed"] == 0, "{run:?}");
+    assert!(report["answered"].as_u64().unwrap() > 0, "{run:?}");
     let kept_up = report["missed"] == 0;
     assert!(
         if kept_up {

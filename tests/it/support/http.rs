@@ -179,8 +179,6 @@ pub async fn get(client: &Client, path: &str) -> Reply {
 
 #[track_caller]
 pub fn assert_refused(reply: &Reply, status: u16, why: &str) {
-    assert!(
-        reply.status == status && reply.text().contains(why),
-        "{why}: {reply:?}"
-    );
+    assert!(reply.status == status, "{why}: {reply:?}");
+    assert!(reply.text().contains(why), "{why}: {reply:?}");
 }

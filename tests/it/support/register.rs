@@ -212,11 +212,12 @@ pub async fn is_outdated(client: &Client, earlier: &Held) -> Held {
     earlier.is_fenced(client, "\"before the take\"").await;
     let new = gate.hold(&earlier.id).await;
     assert!(
-        earlier.fence < new.fence && new.fence < 1 << 53,
+        earlier.fence < new.fence,
         "{} after {}",
         new.fence,
         earlier.fence
     );
+    assert!(new.fence < 1 << 53, "{} after {}", new.fence, earlier.fence);
     Held {
         etag: "*".to_owned(),
         ..earlier.clone()

@@ -184,8 +184,9 @@ impl Browser {
         let reply = self.ask("GET", path).await;
         assert_eq!(reply.status, 200, "{path}: {reply:?}");
         let text = reply.text().to_owned();
+        assert!(text.contains("RESCUE"), "{path}: {text}");
         assert!(
-            text.contains("RESCUE") && text.contains("It does not answer devices"),
+            text.contains("It does not answer devices"),
             "{path}: {text}"
         );
         text

@@ -86,10 +86,8 @@ async fn the_example_bills_each_reading_once_through_a_bad_release_a_fix_and_kil
     let check =
         |patience: &str| -> Ended { ended(program(dir.path(), &run, &["check", patience])) };
     let checked = check("120");
-    assert!(
-        checked.code == 0 && checked.out.contains(", 2: "),
-        "{checked:?}"
-    );
+    assert!(checked.code == 0, "{checked:?}");
+    assert!(checked.out.contains(", 2: "), "{checked:?}");
     until_it_prints(&data, &status, "1.1.1 is in force").await;
 
     // The check can fail.

@@ -14,8 +14,9 @@ fn run_short(mode: &[&str]) {
     command.args(mode).args(["--binary", BINARY, "--short"]);
 
     let run = ended(command);
+    assert!(run.code == 0, "{}\n{}", run.out, run.err);
     assert!(
-        run.code == 0 && run.out.contains("end all checks"),
+        run.out.contains("end all checks"),
         "{}\n{}",
         run.out,
         run.err

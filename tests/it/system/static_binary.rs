@@ -39,10 +39,9 @@ fn the_binary_is_static_and_knows_its_functions_names() {
     const PT_INTERP: usize = 3;
     const SHT_SYMTAB: usize = 2;
     let (segments, sections) = elf(&std::fs::read(BINARY).unwrap());
-    assert!(
-        !segments.is_empty() && !segments.contains(&PT_DYNAMIC) && !segments.contains(&PT_INTERP),
-        "{segments:?}"
-    );
+    assert!(!segments.is_empty(), "{segments:?}");
+    assert!(!segments.contains(&PT_DYNAMIC), "{segments:?}");
+    assert!(!segments.contains(&PT_INTERP), "{segments:?}");
     let symbols = sections.iter().find(|(kind, _)| *kind == SHT_SYMTAB);
     assert!(
         symbols.is_some_and(|(_, size)| *size > 100_000),

@@ -287,10 +287,8 @@ mod root {
                 }
                 signal_machine(Signal::CONT);
             }
-            assert!(
-                seen.is_sorted_by_key(|act| act.fence) && new.machine != old.machine,
-                "{fault}: {seen:?}"
-            );
+            assert!(seen.is_sorted_by_key(|act| act.fence), "{fault}: {seen:?}");
+            assert!(new.machine != old.machine, "{fault}: {seen:?}");
             let gap = new.at - seen.iter().rfind(|act| act.fence == old.fence).unwrap().at;
             eventually("the old command ends", async || {
                 std::fs::read_link(format!("/proc/{}/exe", old.pid)).err()

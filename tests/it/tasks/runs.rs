@@ -239,21 +239,18 @@ async fn a_refused_connection_costs_no_try_and_the_next_machine_calls() {
         order(&client, name, "run").await;
     }
     let missed = &rows(&client, "brief", 1).await[0];
+    assert!(missed["outcome"] == "missed", "{missed}");
     assert!(
-        missed["outcome"] == "missed"
-            && missed["note"]
-                .as_str()
-                .unwrap()
-                .contains("Connection refused"),
+        missed["note"]
+            .as_str()
+            .unwrap()
+            .contains("Connection refused"),
         "{missed}"
     );
     let mut called = Program(closed.listen(8).unwrap()).called().await;
     // One node alone has tried three times after four seconds.
-    assert!(
-        called.fence() > 4 && called.header("Ringfort-Try") == "1",
-        "{}",
-        called.head
-    );
+    assert!(called.fence() > 4, "{}", called.head);
+    assert!(called.header("Ringfort-Try") == "1", "{}", called.head);
     called.answer(200, "").await;
     assert_eq!(rows(&client, "patient", 1).await[0]["outcome"], "ok");
 }
@@ -295,11 +292,8 @@ async fn the_run_of_a_killed_node_goes_on_elsewhere_with_the_next_fence() {
             (ledger.len(), brief(&ledger[0])),
             (round, json!(["ok", 2, second.fence(), ""]))
         );
-        assert!(
-            ledger[0]["taken_over_from"] == by && ledger[0]["by"] != by,
-            "{}",
-            ledger[0]
-        );
+        assert!(ledger[0]["taken_over_from"] == by, "{}", ledger[0]);
+        assert!(ledger[0]["by"] != by, "{}", ledger[0]);
         cluster.start_again(runner);
         cluster.ready(runner).await;
     }
@@ -339,10 +333,8 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
         .await;
     }
     errors_ms.sort_unstable();
-    assert!(
-        errors_ms[errors_ms.len() * 9 / 10] < 1500 && errors_ms.last() < Some(&60_000),
-        "{errors_ms:?}"
-    );
+    assert!(errors_ms[errors_ms.len() * 9 / 10] < 1500, "{errors_ms:?}");
+    assert!(errors_ms.last() < Some(&60_000), "{errors_ms:?}");
 }
 
 #[tokio::test]
@@ -566,7 +558,8 @@ async fn a_wrong_definition_is_refused_with_its_cause_and_an_unused_node_keeps_n
         ),
     ] {
         let ended = ringfort(&[&["task", "create", "job"], words].concat());
-        assert!(ended.code == 65 && ended.err.contains(cause), "{ended:?}");
+        assert!(ended.code == 65, "{ended:?}");
+        assert!(ended.err.contains(cause), "{ended:?}");
     }
     assert_eq!(
         ringfort(&["programs", "--json"]).json(),
@@ -579,10 +572,8 @@ async fn a_wrong_definition_is_refused_with_its_cause_and_an_unused_node_keeps_n
         .iter()
         .find(|piece| piece["name"] == "tasks")
         .unwrap();
-    assert!(
-        piece["bytes"] == 0 && !node.data.join("tasks").exists(),
-        "{piece}"
-    );
+    assert!(piece["bytes"] == 0, "{piece}");
+    assert!(!node.data.join("tasks").exists(), "{piece}");
     assert_eq!(
         ringfort(&[
             "task",

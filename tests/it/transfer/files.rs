@@ -132,11 +132,8 @@ async fn the_api_and_the_console_take_a_workbook_with_its_options() {
         ("", "99", "Line 100"),
     ] {
         let refused = upload(sheet, lines).await;
-        assert!(
-            refused.status == 422 && refused.text().contains(said),
-            "{said}: {}",
-            refused.text()
-        );
+        assert!(refused.status == 422, "{said}: {}", refused.text());
+        assert!(refused.text().contains(said), "{said}: {}", refused.text());
     }
     assert_eq!(upload("Parts", "0").await.status, 303);
     let stored = async || (get(&data, "/v1/kv/a/A-1").await.status == 200).then_some(());

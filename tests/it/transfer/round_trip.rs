@@ -241,7 +241,8 @@ async fn ndjson_is_kept_byte_for_byte_and_an_export_goes_back_in_equal() {
         // White space between the parts of a JSON value is not of the value.
         let json = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).ok();
         let same = to.body == body || (json(body).is_some() && json(&to.body) == json(body));
-        assert!(from.body == body && same, "{key}");
+        assert!(from.body == body, "{key}");
+        assert!(same, "{key}");
         assert_eq!(to.header("content-type"), from.header("content-type"));
         assert_eq!(
             to.header("ringfort-content-type"),
@@ -334,20 +335,16 @@ async fn bad_rows_are_named_with_line_and_column_and_the_good_ones_stored() {
     ];
     let done = ringfort_in(dir.path(), &words);
     assert_eq!(done.code, 65, "{done:?}");
-    assert!(
-        done.err.contains("line 3 column 3: ") && done.err.contains("line 8 column 1: "),
-        "{done:?}"
-    );
+    assert!(done.err.contains("line 3 column 3: "), "{done:?}");
+    assert!(done.err.contains("line 8 column 1: "), "{done:?}");
     assert!(
         done.err
             .contains("7 rows: 0 stored, 3 there already, 4 rejected"),
         "{done:?}"
     );
     let kept = std::fs::read_to_string(dir.path().join("bad.csv.rejected.csv")).unwrap();
-    assert!(
-        kept.starts_with("line,column,reason,row\n3,3,") && kept.contains("\"2,two,too many\"\n"),
-        "{kept}"
-    );
+    assert!(kept.starts_with("line,column,reason,row\n3,3,"), "{kept}");
+    assert!(kept.contains("\"2,two,too many\"\n"), "{kept}");
 }
 
 #[tokio::test]
@@ -357,8 +354,9 @@ async fn an_import_that_cannot_begin_changes_nothing() {
     let owner = node.owner();
     let wrong = import(&owner, "b", "format=csv&key=icao", "id,name\n1,one\n").await;
     assert_eq!(wrong.problem(), (422, "unsuitable".to_owned()));
+    assert!(wrong.text().contains("id, name"), "{}", wrong.text());
     assert!(
-        wrong.text().contains("id, name") && wrong.text().contains("nothing was stored"),
+        wrong.text().contains("nothing was stored"),
         "{}",
         wrong.text()
     );
@@ -427,8 +425,9 @@ async fn a_row_without_an_end_is_refused_before_it_fills_memory() {
         let header = import(&owner, "c", "format=csv", endless.clone()).await;
         for (refused, at) in [(&quoted, "line 3"), (&header, "line 1")] {
             assert_eq!(refused.problem(), (422, "unsuitable".to_owned()));
+            assert!(refused.text().contains(at), "{}", refused.text());
             assert!(
-                refused.text().contains(at) && refused.text().contains("nothing was stored"),
+                refused.text().contains("nothing was stored"),
                 "{}",
                 refused.text()
             );

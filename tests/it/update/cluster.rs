@@ -61,10 +61,8 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
     })
     .await;
     let ended = run(&site.nodes[0], &["update", "rollback"]);
-    assert!(
-        ended.code == 0 && ended.err.contains("waiting for machine n2"),
-        "{ended:?}"
-    );
+    assert!(ended.code == 0, "{ended:?}");
+    assert!(ended.err.contains("waiting for machine n2"), "{ended:?}");
     site.until_they_run(&[0, 2], OWN).await;
     site.nodes[1] = site.spawn(1, &[]);
     assert_eq!(ends(&site.nodes[1], &["finished"]).await["release"], OWN);

@@ -267,18 +267,15 @@ fn preflight(data: &Path, launcher: Option<&str>) -> (i32, String) {
 #[test]
 fn the_preflight_refuses_an_older_release_and_an_older_launcher() {
     let (code, message) = preflight(&Fixture::unpack(4).dir.path().join("n1"), None);
-    assert!(
-        code == 3 && message.contains("runs 0.4.0") && message.contains("update to 0.5.0"),
-        "{message}"
-    );
+    assert!(code == 3, "{message}");
+    assert!(message.contains("runs 0.4.0"), "{message}");
+    assert!(message.contains("update to 0.5.0"), "{message}");
 
     let fixture = Fixture::unpack(5);
     let data = fixture.dir.path().join("n1");
     let (code, message) = preflight(&data, Some("0.4.0"));
-    assert!(
-        code == 3 && message.contains("installed as 0.4.0"),
-        "{message}"
-    );
+    assert!(code == 3, "{message}");
+    assert!(message.contains("installed as 0.4.0"), "{message}");
     assert_eq!(preflight(&data, None), (0, String::new()));
 }
 
@@ -290,8 +287,9 @@ fn the_doctor_finds_no_fault_in_the_directory_of_any_release() {
             &["doctor", "--json", "--data", "lone"],
         )
         .json();
+        assert!(examined["checks"].is_array(), "{examined}");
         assert!(
-            examined["checks"].is_array() && !examined.to_string().contains(r#""verdict":"fail""#),
+            !examined.to_string().contains(r#""verdict":"fail""#),
             "{examined}"
         );
     }

@@ -232,11 +232,11 @@ impl Installation {
     #[track_caller]
     fn assert_refuses(&self, archive: &str, cause: &str) {
         let ended = self.replace_by(archive);
+        assert!(ended.code != 0, "{ended:?}");
         assert!(
-            ended.code != 0
-                && fs::read_to_string(self.path("failure"))
-                    .unwrap()
-                    .contains(cause),
+            fs::read_to_string(self.path("failure"))
+                .unwrap()
+                .contains(cause),
             "{ended:?}"
         );
 

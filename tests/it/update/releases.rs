@@ -78,20 +78,16 @@ async fn a_machine_is_updated_and_goes_back_without_refusing_a_connection() {
         "{view}\n{}",
         node.log()
     );
-    assert!(
-        machine["away_ms"].as_u64().unwrap() > 0 && machine["failed_requests"] == 0,
-        "{view}"
-    );
+    assert!(machine["away_ms"].as_u64().unwrap() > 0, "{view}");
+    assert!(machine["failed_requests"] == 0, "{view}");
     let back = call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
     assert_eq!(back.status, 200, "{back:?}");
     let view = ends(&node, &["finished"]).await;
     assert_eq!(view["release"], env!("CARGO_PKG_VERSION"), "{view}");
     stop.send(()).unwrap();
     let (answered, failed) = asking.await.unwrap();
-    assert!(
-        answered > 100 && failed.is_empty(),
-        "{answered} answered, {failed:?}"
-    );
+    assert!(answered > 100, "{answered} answered, {failed:?}");
+    assert!(failed.is_empty(), "{answered} answered, {failed:?}");
 }
 
 #[tokio::test]
@@ -151,10 +147,8 @@ async fn a_bad_release_is_undone_and_its_cause_is_named() {
     }
     let unsigned = fs::read(dir.path().join("packed.tar.gz")).unwrap();
     let refused = call(&node.owner(), "POST", "/v1/update", &[], unsigned).await;
-    assert!(
-        refused.status == 422 && refused.text().contains("not signed"),
-        "{refused:?}"
-    );
+    assert!(refused.status == 422, "{refused:?}");
+    assert!(refused.text().contains("not signed"), "{refused:?}");
 }
 
 /// `tests/run --campaign` sets more rounds.
@@ -231,10 +225,8 @@ async fn a_release_that_was_gzipped_again_is_taken_from_a_pipe_and_a_repacked_on
         ("gunzip | gzip", "packed again"),
     ] {
         let refused = apply(filter);
-        assert!(
-            refused.code == 65 && refused.err.contains(cause),
-            "{refused:?}"
-        );
+        assert!(refused.code == 65, "{refused:?}");
+        assert!(refused.err.contains(cause), "{refused:?}");
     }
     let taken = apply("gzip | gzip");
     assert_eq!(taken.code, 0, "{taken:?}");
@@ -253,18 +245,14 @@ async fn looking_at_a_release_and_cancelling_changes_nothing() {
     let before = ends(&node, &["complete"]).await;
     assert_eq!(before["way_back"], env!("CARGO_PKG_VERSION"));
     let version = run(&node, &["version"]).out;
-    assert!(
-        version.contains(env!("CARGO_PKG_VERSION")) && version.contains("machine runs 9.0.0"),
-        "{version}"
-    );
+    assert!(version.contains(env!("CARGO_PKG_VERSION")), "{version}");
+    assert!(version.contains("machine runs 9.0.0"), "{version}");
     for cancel in ["/v1/update/cancel", "/v1/update/rollback"] {
         let looked = ask("/v1/update?wait=true", release(dir.path(), "9.5.0", ""))
             .await
             .json();
-        assert!(
-            looked["update"]["state"] == "waiting" && looked["update"]["release"] == "9.5.0",
-            "{looked}"
-        );
+        assert!(looked["update"]["state"] == "waiting", "{looked}");
+        assert!(looked["update"]["release"] == "9.5.0", "{looked}");
         assert_eq!(ask(cancel, Vec::new()).await.json(), before);
     }
     ask("/v1/update?wait=true", release(dir.path(), "9.5.0", "")).await;
@@ -307,10 +295,8 @@ async fn a_machine_that_does_not_run_is_taken_back_by_hand() {
     );
     let node = machine(dir.path()).await;
     let view = ends(&node, &["stopped"]).await;
-    assert!(
-        view["release"] == env!("CARGO_PKG_VERSION") && view.to_string().contains("an operator"),
-        "{view}"
-    );
+    assert!(view["release"] == env!("CARGO_PKG_VERSION"), "{view}");
+    assert!(view.to_string().contains("an operator"), "{view}");
 }
 
 #[tokio::test]
@@ -394,10 +380,8 @@ async fn a_refused_release_does_not_replace_the_way_back() {
     }
 
     let refused = upload("9.1.0", "# another build").await;
-    assert!(
-        refused.status >= 400 && refused.text().contains("is no update"),
-        "{refused:?}"
-    );
+    assert!(refused.status >= 400, "{refused:?}");
+    assert!(refused.text().contains("is no update"), "{refused:?}");
 
     call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
     assert_eq!(

@@ -157,14 +157,10 @@ async fn an_error_shows_no_secret_of_the_address() {
     );
     let node = machine(dir.path(), &[("RINGFORT_UPDATE_URL", &url)]).await;
     let failed = call(&node.owner(), "POST", "/v1/update/fetch", &[], "").await;
-    assert!(
-        failed.status == 422 && failed.text().contains("404"),
-        "{failed:?}"
-    );
-    assert!(
-        !failed.text().contains("S3cret") && !node.log().contains("S3cret"),
-        "{failed:?}"
-    );
+    assert!(failed.status == 422, "{failed:?}");
+    assert!(failed.text().contains("404"), "{failed:?}");
+    assert!(!failed.text().contains("S3cret"), "{failed:?}");
+    assert!(!node.log().contains("S3cret"), "{failed:?}");
 }
 
 /// Sends a first line that never ends, so that no read timeout frees an HTTP or SMTP client.

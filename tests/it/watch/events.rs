@@ -186,17 +186,15 @@ async fn a_stream_stays_in_its_token_s_part_and_ends_with_it_or_with_a_drain() {
         call(&admin, "GET", "/v1/kv/b/x?wait=4m", &[], ""),
         once_it_waits("POST", "/v1/members/1/drain")
     );
-    assert!(
-        waited.status == 404 && waited.header("ringfort-nodes").is_some(),
-        "{waited:?}"
-    );
+    assert!(waited.status == 404, "{waited:?}");
+    assert!(waited.header("ringfort-nodes").is_some(), "{waited:?}");
     let end = next(&mut drained).await.data;
+    assert!(end["reason"] == "moved", "{end}");
     assert!(
-        end["reason"] == "moved"
-            && end["nodes"]
-                .as_array()
-                .unwrap()
-                .contains(&json!(cluster.urls()[1])),
+        end["nodes"]
+            .as_array()
+            .unwrap()
+            .contains(&json!(cluster.urls()[1])),
         "{end}"
     );
 }

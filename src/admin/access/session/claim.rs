@@ -114,10 +114,8 @@ mod tests {
         let claim = Claim::new(&random);
         let code = claim.code.reveal();
         let groups: Vec<&str> = code.split('-').collect();
-        assert!(
-            groups.len() == 4 && groups.iter().all(|group| group.len() == 4),
-            "{code}"
-        );
+        assert!(groups.len() == 4, "{code}");
+        assert!(groups.iter().all(|group| group.len() == 4), "{code}");
         assert!(!code.contains(['I', 'O', '0', '1']));
         for given in [
             code.clone(),
@@ -146,6 +144,7 @@ mod tests {
                 .entry(Claim::new(&[byte; 32]).code.reveal().clone())
                 .or_insert(0) += 1;
         }
-        assert!(seen.len() == 32 && seen.values().all(|count| *count == 8));
+        assert!(seen.len() == 32);
+        assert!(seen.values().all(|count| *count == 8));
     }
 }

@@ -341,10 +341,8 @@ mod tests {
             format!("PuTTY-User-Key-File-3: ssh-ed25519\nPrivate-Lines: 1\n{body}\n"),
         ] {
             let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            assert!(
-                is_private_key(text.as_bytes()) && is_private_key(&utf16),
-                "{text}"
-            );
+            assert!(is_private_key(text.as_bytes()), "{text}");
+            assert!(is_private_key(&utf16), "{text}");
         }
 
         let ed25519 = [

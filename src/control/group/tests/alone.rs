@@ -308,7 +308,8 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
         state.layout.version > before.layout.version,
         "what the node adopted is behind this"
     );
-    assert!(state.next_bucket > before.next_bucket && state.next_token > before.next_token);
+    assert!(state.next_bucket > before.next_bucket);
+    assert!(state.next_token > before.next_token);
     group.propose(put("c")).await.unwrap();
     let next = group.state().buckets["c"].id;
     assert!(

@@ -112,7 +112,8 @@ async fn there_is_one_history_through_splits_kills_frozen_leaders_and_one_way_la
             outcome => panic!("{name}: {outcome:?}"),
         }
     }
-    assert!(acked > 50 && names(&state).len() >= acked, "{acked} acked");
+    assert!(acked > 50, "{acked} acked");
+    assert!(names(&state).len() >= acked, "{acked} acked");
     cluster.close();
 }
 

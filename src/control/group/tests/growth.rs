@@ -111,7 +111,8 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
     let aside = cluster.dirs[&1].path().join("aside");
     recover::recover(&cluster.dir(1), &aside, NodeId(1), recovery(1, &[])).unwrap();
     let group = cluster.start(1, StartMode::Known).await;
-    assert!(group.status().term > term && group.status().role == Role::Leader);
+    assert!(group.status().term > term);
+    assert!(group.status().role == Role::Leader);
     // The time includes disk syncs, so only `tests/run --performance` bounds it.
     if std::env::var_os("RINGFORT_TIMED").is_some() {
         assert!(
@@ -191,12 +192,11 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
     cluster.heal();
     let dir = cluster.dir(survivor);
     let known = recover::read_survivor(&dir).unwrap();
-    assert!(
-        known.last < knows_more && known.state.generation == 0,
-        "whoever asks can tell"
-    );
+    assert!(known.last < knows_more, "whoever asks can tell");
+    assert!(known.state.generation == 0, "whoever asks can tell");
     assert_eq!(known.members.voters, [[1, 2, 3].into()]);
-    assert!(known.committed <= known.last && known.committed.is_some());
+    assert!(known.committed <= known.last);
+    assert!(known.committed.is_some());
     let aside = cluster.dirs[&survivor].path().join("aside");
     assert!(
         recover::recover(&dir, &aside, NodeId(survivor), recovery(0, &[])).is_err(),

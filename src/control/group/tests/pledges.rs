@@ -108,8 +108,9 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     assert!(group.0.last().is_some_and(|last| last.term >= floor));
     let state = cluster.agree().await;
     let found = names(&state);
+    assert!(found.contains(&"before"), "{found:?}");
     assert!(
-        found.contains(&"before") && (0..20).all(|n| found.contains(&format!("b{n}").as_str())),
+        (0..20).all(|n| found.contains(&format!("b{n}").as_str())),
         "{found:?}"
     );
     cluster.close();

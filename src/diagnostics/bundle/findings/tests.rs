@@ -137,10 +137,8 @@ fn a_few_late_pings_among_busy_machines_blame_no_cable() {
         ("members", json!({ "members": members })),
     ];
     let found = Findings::of(&documents.into()).to_string();
-    assert!(
-        found.contains("are fully used") && !found.contains("cable"),
-        "{found}"
-    );
+    assert!(found.contains("are fully used"), "{found}");
+    assert!(!found.contains("cable"), "{found}");
 }
 
 #[test]
@@ -195,11 +193,11 @@ fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alar
     };
 
     let ended = of_ages(240, 238);
+    assert!(ended.len() == 1, "{ended:?}");
     assert!(
-        ended.len() == 1
-            && ended[0]
-                .cause
-                .starts_with("Calls to server `erp` have failed 90 times"),
+        ended[0]
+            .cause
+            .starts_with("Calls to server `erp` have failed 90 times"),
         "{ended:?}"
     );
     assert_eq!(ended[0].consequences, ["The app fails."]);
@@ -380,5 +378,6 @@ fn a_bucket_that_a_sink_has_lost_is_reported_while_it_is_written() {
     let expected =
         "Changes of bucket `b` no longer reach sink `erp`, although the bucket is still written.";
     assert_eq!(causes(&["a"], 3.0), [expected]);
-    assert!(causes(&["a", "b"], 3.0).is_empty() && causes(&["a"], 0.0).is_empty());
+    assert!(causes(&["a", "b"], 3.0).is_empty());
+    assert!(causes(&["a"], 0.0).is_empty());
 }

@@ -305,10 +305,8 @@ mod tests {
         );
 
         let (known, active) = counts(&[table(0..30_000, 1), table(20_000..50_000, 5000)]);
-        assert!(
-            known.abs_diff(50_000) < 5000 && active.abs_diff(30_000) < 3000,
-            "{known} {active}"
-        );
+        assert!(known.abs_diff(50_000) < 5000, "{known} {active}");
+        assert!(active.abs_diff(30_000) < 3000, "{known} {active}");
     }
 
     #[test]

@@ -76,9 +76,8 @@ async fn nodes_at_each_others_addresses_are_found_there() {
     let [one, two, three] = [1, 2, 3].map(|node| Node::start(&authority.node(node)));
     two.know(&one);
     three.know(&one);
-    assert!(
-        one.peers.know(two.id, vec![three.place()]) && one.peers.know(three.id, vec![two.place()])
-    );
+    assert!(one.peers.know(two.id, vec![three.place()]));
+    assert!(one.peers.know(three.id, vec![two.place()]));
     one.all_up(&two).await;
     one.all_up(&three).await;
     assert_eq!(one.peers.reaches_at(two.id), Some(two.peers.address()));
@@ -93,7 +92,8 @@ async fn a_node_is_found_at_a_former_address_of_this_one_and_at_a_reported_one()
     three.know(&one);
     one.peers.left(vec![two.place()]);
     // `one` dials its own address for `two`, which must not count as a twin.
-    assert!(one.peers.know(two.id, vec![one.place()]) && one.peers.know(three.id, Vec::new()));
+    assert!(one.peers.know(two.id, vec![one.place()]));
+    assert!(one.peers.know(three.id, Vec::new()));
     one.all_up(&two).await;
     assert_eq!(
         (one.count(Count::SameNode), one.inbox.twins.lock().len()),
@@ -118,7 +118,8 @@ async fn a_forgotten_node_is_cut_off_and_refused() {
         one.peers.send(two.id, Lane::Gossip, b""),
         Err(NotSent::Unknown)
     );
-    assert!(one.peers.links().is_empty() && one.peers.known().is_empty());
+    assert!(one.peers.links().is_empty());
+    assert!(one.peers.known().is_empty());
     assert_eq!(pending.await, Err(CallError::Lost));
     eventually("it is refused", || {
         one.count(Count::NotAdmitted) > 0 && two.count(Count::RefusedByPeer) > 0
@@ -285,7 +286,8 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
         "{:?}",
         earlier.inbox.twins
     );
-    assert!(one.count(Count::EarlierIncarnation) > 0 && earlier.count(Count::RefusedByPeer) > 0);
+    assert!(one.count(Count::EarlierIncarnation) > 0);
+    assert!(earlier.count(Count::RefusedByPeer) > 0);
     assert_eq!(two.ask(&one, Lane::Requests, b"ab").await, b"ba");
     assert_eq!(one.ask(&two, Lane::Requests, b"ab").await, b"ba");
     earlier.peers.close().await;

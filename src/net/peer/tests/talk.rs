@@ -32,12 +32,12 @@ async fn messages_and_requests_go_both_ways_on_every_lane() {
     assert_eq!(two.inbox.messages.lock().len(), 4);
     let links = one.peers.links();
     assert_eq!((links.len(), links[0].node), (1, two.id));
+    assert!(links[0].last_received.is_some());
     assert!(
-        links[0].last_received.is_some()
-            && links[0]
-                .lanes
-                .iter()
-                .all(|lane| lane.inbound && lane.why.is_none())
+        links[0]
+            .lanes
+            .iter()
+            .all(|lane| lane.inbound && lane.why.is_none())
     );
     assert_eq!(links[0].lanes[0].address, Some(two.peers.address()));
 }

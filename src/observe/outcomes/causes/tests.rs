@@ -164,9 +164,8 @@ fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
         ["fetch", "erp"]
     );
     let suspects = found[0].suspects(&dependencies());
-    assert!(
-        suspects.contains(&Document.named("tariff")) && !suspects.contains(&Server.named("erp"))
-    );
+    assert!(suspects.contains(&Document.named("tariff")));
+    assert!(!suspects.contains(&Server.named("erp")));
 }
 
 #[test]

@@ -23,10 +23,8 @@ fn what_is_tried_first_is_refused_however_it_is_dressed() {
         "kennwort",
     ] {
         let refused = check("ann", bad).expect_err(bad);
-        assert!(
-            !refused.contains(bad) && refused.contains("tried first"),
-            "{bad}: {refused}"
-        );
+        assert!(!refused.contains(bad), "{bad}: {refused}");
+        assert!(refused.contains("tried first"), "{bad}: {refused}");
     }
 }
 
@@ -91,7 +89,8 @@ fn the_list_is_as_it_is_searched() {
         .lines()
         .filter(|line| !line.starts_with('#'))
         .collect();
-    assert!(lines.len() > 500 && lines.is_sorted());
+    assert!(lines.len() > 500);
+    assert!(lines.is_sorted());
     assert!(
         lines
             .iter()

@@ -90,7 +90,8 @@ fn it_keeps_no_more_than_it_may_and_forgets_who_was_not_seen_for_longest() {
     throttle.begin(&[(key(0), RULE)], 1000).unwrap();
     for number in 3..=5 {
         throttle.begin(&[(key(number), RULE)], 1000).unwrap();
-        assert!(throttle.records.len() <= 3 && throttle.order.len() == throttle.records.len());
+        assert!(throttle.records.len() <= 3);
+        assert!(throttle.order.len() == throttle.records.len());
     }
     assert_eq!(throttle.begin(&[(key(0), RULE)], 1000), Ok(()));
 }

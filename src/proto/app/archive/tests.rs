@@ -160,7 +160,8 @@ fn an_archive_is_deleted_when_its_keys_have_expired() {
         counter.now_ms += DAY_MS;
         counter.add(once);
     }
-    assert!(counter.archive.value.is_none() && counter.row().archive.is_none());
+    assert!(counter.archive.value.is_none());
+    assert!(counter.row().archive.is_none());
     assert_eq!((counter.add(101), counter.add(100)), (101, 117));
 }
 
@@ -177,7 +178,8 @@ fn a_removed_object_leaves_no_archive() {
     counter
         .run((Turn::new(Trigger::Timer, 1), Step::Read))
         .unwrap();
-    assert!(counter.row.value.is_none() && counter.archive.value.is_none());
+    assert!(counter.row.value.is_none());
+    assert!(counter.archive.value.is_none());
 }
 
 #[test]

@@ -78,9 +78,11 @@ fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_af
     let mut stored = None;
     let mut runs =
         |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
-    assert!((0..100).all(|once| runs(once, 0)) && !runs(0, 0));
+    assert!((0..100).all(|once| runs(once, 0)));
+    assert!(!runs(0, 0));
     assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
-    assert!(!runs(89, 600_000) && runs(88, 600_000));
+    assert!(!runs(89, 600_000));
+    assert!(runs(88, 600_000));
 
     for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(
@@ -144,7 +146,8 @@ fn a_long_outage_makes_an_object_forget_no_recent_call() {
         ..Change::default()
     };
     let mut runs = |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
-    assert!(runs(0, 0) && (1..50).all(|once| runs(once, 1 << 40)));
+    assert!(runs(0, 0));
+    assert!((1..50).all(|once| runs(once, 1 << 40)));
     assert!(!runs(0, 1 << 40));
 }
 

@@ -186,7 +186,8 @@ fn buckets_take_turns_however_old_their_entries_are() {
             .collect::<Vec<_>>()
     };
     let full = feeds_of_next(500);
-    assert!(full.len() == 500 && full.contains(&other.0));
+    assert!(full.len() == 500);
+    assert!(full.contains(&other.0));
     assert_ne!(feeds_of_next(1), feeds_of_next(1));
 }
 

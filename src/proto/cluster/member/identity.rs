@@ -61,11 +61,9 @@ mod tests {
             bump: 9,
         };
         let renewed = id.renew().unwrap();
-        assert!(
-            renewed.win_addr_conflict(&id)
-                && !id.win_addr_conflict(&renewed)
-                && !id.win_addr_conflict(&id)
-        );
+        assert!(renewed.win_addr_conflict(&id));
+        assert!(!id.win_addr_conflict(&renewed));
+        assert!(!id.win_addr_conflict(&id));
         let restarted = Id {
             start: 6,
             bump: 0,

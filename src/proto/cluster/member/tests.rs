@@ -327,7 +327,8 @@ fn who_was_not_run_accuses_nobody() {
         world.changes.clear();
         world.thaw(NodeId(2));
         let score = world.nodes[&NodeId(2)].member.as_ref().unwrap().score();
-        assert!(score > 0 && score <= HEALTH_SCORE_MAX);
+        assert!(score > 0);
+        assert!(score <= HEALTH_SCORE_MAX);
         world.until(15_000, World::all_up);
         world.run(20_000);
         let accused = world
@@ -485,10 +486,8 @@ fn a_goodbye_is_distinguished_from_a_failure() {
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
     world.until(1000, |world| world.all_see(3, Status::Leaving));
     let took = world.until(70_000, |world| world.all_see(3, Status::Down));
-    assert!(
-        took >= 50_000 && reason(&world) == Reason::RestartedNot,
-        "{took}"
-    );
+    assert!(took >= 50_000, "{took}");
+    assert!(reason(&world) == Reason::RestartedNot, "{took}");
     world.start(NodeId(3));
     world.until(15_000, World::all_up);
     world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
@@ -551,7 +550,8 @@ fn who_lost_all_members_finds_them_again() {
     world.cut.retain(|(from, _)| *from != NodeId(1));
     world.nodes.get_mut(&NodeId(1)).unwrap().cluster = ClusterId(1);
     world.run(600_000);
-    assert!(world.now - began >= 600_000 && world.sent > before);
+    assert!(world.now - began >= 600_000);
+    assert!(world.sent > before);
     world.cut.clear();
     world.until(15_000, World::all_up);
     // A connection that stands again is a reason to knock at once.

@@ -284,7 +284,8 @@ mod tests {
             .after(before)
         };
         let before = PeerState::without_contact(50);
-        assert!(before.is_awaited(50) && !before.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
+        assert!(before.is_awaited(50));
+        assert!(!before.is_awaited(50 + millis(SILENCE_SUSPECT_AFTER)));
         let gone = seen(4, State::Down, &before);
         assert!(!gone.is_awaited(100));
         assert_eq!(

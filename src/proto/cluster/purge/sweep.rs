@@ -189,10 +189,12 @@ mod tests {
         assert_eq!(sweep.begin_page(0), row(2));
         sweep.page_done(1, &[], Some(row(9)), 5_000, 0);
 
-        assert!(!sweep.is_due(5_000, PAUSE_MS_MIN - 1) && sweep.is_due(5_000, PAUSE_MS_MIN));
+        assert!(!sweep.is_due(5_000, PAUSE_MS_MIN - 1));
+        assert!(sweep.is_due(5_000, PAUSE_MS_MIN));
         assert_eq!(sweep.begin_page(PAUSE_MS_MIN), row(1));
         sweep.page_done(1, &[], Some(row(9)), 5_000, PAUSE_MS_MIN);
-        assert!(!sweep.is_due(8_999, IDLE_MS) && sweep.is_due(9_000, IDLE_MS));
+        assert!(!sweep.is_due(8_999, IDLE_MS));
+        assert!(sweep.is_due(9_000, IDLE_MS));
     }
 
     #[test]

@@ -78,10 +78,8 @@ fn a_release_reads_the_levels_up_to_its_own() {
 fn the_level_waits_until_the_way_back_is_closed() {
     let mut state = updated();
     let refused = raise(&mut state).unwrap_err().to_string();
-    assert!(
-        refused.contains("go back to 0.5.0") && refused.contains("`ringfort update finish`"),
-        "{refused}"
-    );
+    assert!(refused.contains("go back to 0.5.0"), "{refused}");
+    assert!(refused.contains("`ringfort update finish`"), "{refused}");
     assert_eq!(state, updated());
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     assert_eq!(

@@ -592,7 +592,8 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
     }
     finish(&mut state);
     assert_eq!(state.apply(put(3, 2, 2)), Ok(Applied::Changed));
-    assert!(state.buckets["a"].numbers.old.is_some() && !state.layout.is_at_rest());
+    assert!(state.buckets["a"].numbers.old.is_some());
+    assert!(!state.layout.is_at_rest());
     let before = state.clone();
     assert_eq!(
         state.apply(put(3, 1, 3)),

@@ -373,11 +373,9 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
             "gone for ever"
         );
         let tombstone = &state.members[&node];
-        assert!(
-            tombstone.state == MemberState::Removed
-                && tombstone.addresses.is_empty()
-                && tombstone.url.is_none()
-        );
+        assert!(tombstone.state == MemberState::Removed);
+        assert!(tombstone.addresses.is_empty());
+        assert!(tombstone.url.is_none());
     }
     assert!(state.members.len() <= REMOVED_NODES_MAX + 2);
 }

@@ -64,8 +64,10 @@ fn a_removed_machine_can_neither_pose_nor_vouch() {
     let by_third = [Signed(9, [9], 3), Signed(3, [3], 1)];
     assert!(accepts(&state, 9, 9, &by_third));
     remove_third(&mut state);
-    assert!(!accepts(&state, 9, 9, &by_third) && !accepts(&state, 9, 9, &[]));
-    assert!(accepts(&state, 2, 2, &[]) && !accepts(&state, 2, 9, &[Signed(2, [9], 1)]));
+    assert!(!accepts(&state, 9, 9, &by_third));
+    assert!(!accepts(&state, 9, 9, &[]));
+    assert!(accepts(&state, 2, 2, &[]));
+    assert!(!accepts(&state, 2, 9, &[Signed(2, [9], 1)]));
     assert!(
         state
             .apply(Command::Trust(TrustCommand::Pin {
@@ -97,17 +99,17 @@ fn a_member_that_was_away_accepts_only_an_unbroken_line_of_admitters() {
         9,
         &[Signed(5, [9], 9), Signed(4, [4], 1)]
     ));
-    assert!(
-        !accepts(&state, 4, 9, &[Signed(4, [4], 1)])
-            && !accepts(&state, 5, 4, &[Signed(4, [4], 1)])
-    );
+    assert!(!accepts(&state, 4, 9, &[Signed(4, [4], 1)]));
+    assert!(!accepts(&state, 5, 4, &[Signed(4, [4], 1)]));
 }
 
 #[test]
 fn an_updated_cluster_enforces_pins_once_no_member_lacks_one() {
     let mut state = three(2);
-    assert!(accepts(&state, 3, 3, &[]) && !accepts(&state, 2, 9, &[]));
-    assert!(state.check_step(Step::Prepare).is_err() && !state.needs_pin_of(NodeId(1)));
+    assert!(accepts(&state, 3, 3, &[]));
+    assert!(!accepts(&state, 2, 9, &[]));
+    assert!(state.check_step(Step::Prepare).is_err());
+    assert!(!state.needs_pin_of(NodeId(1)));
     remove_third(&mut state);
     assert!(state.needs_pin_of(NodeId(1)));
     state.apply(pin(1)).unwrap();

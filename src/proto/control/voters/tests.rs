@@ -171,9 +171,10 @@ fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
     let refused =
         may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3])).unwrap_err();
     assert!(
-        refused.contains("machine 2 is one of 3 voters") && refused.contains("machine 3 is down"),
+        refused.contains("machine 2 is one of 3 voters"),
         "{refused}"
     );
+    assert!(refused.contains("machine 3 is down"), "{refused}");
     assert!(
         refused.contains("1 would be left of the 2 that a change needs"),
         "{refused}"
@@ -198,7 +199,10 @@ fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
 fn a_majority_is_more_than_half_of_every_set() {
     let voters = [ids(&[1, 2, 3]), ids(&[3, 4, 5])];
     let of = |nodes: &'static [u64]| is_majority(&voters, |node| nodes.contains(&node.0));
-    assert!(!of(&[1, 2]) && !of(&[1, 2, 4]) && of(&[1, 3, 4]) && of(&[2, 3, 5]));
+    assert!(!of(&[1, 2]));
+    assert!(!of(&[1, 2, 4]));
+    assert!(of(&[1, 3, 4]));
+    assert!(of(&[2, 3, 5]));
     assert!(!is_majority(&[ids(&[1, 2])], |node| node.0 == 1));
 }
 

@@ -378,7 +378,8 @@ fn ten_years_of_weekly_restarts_reach_no_limit() {
         owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": life } }));
     }
     assert_eq!(owner.shows(), json!({ "visits": 1560, "name": 1559 }));
-    assert!(owner.object.approx_size() < 64 * 1024 && client_context(&owner.object).parts() == 1);
+    assert!(owner.object.approx_size() < 64 * 1024);
+    assert!(client_context(&owner.object).parts() == 1);
 }
 
 #[test]

@@ -82,7 +82,11 @@ fn writers_that_did_not_read_become_siblings_and_one_that_read_replaces_them() {
     let (two, second) = applied(Some(&one), &put(Kind::Siblings, "b", 2), mint(1, 2));
     assert_eq!(texts(&two), ["a", "b"]);
     assert!(
-        first.covers(two.siblings[0].dot) && !second.covers(two.siblings[0].dot),
+        first.covers(two.siblings[0].dot),
+        "the second writer read nothing"
+    );
+    assert!(
+        !second.covers(two.siblings[0].dot),
         "the second writer read nothing"
     );
     let again = Update {
@@ -216,7 +220,8 @@ fn an_lww_write_is_minted_again_also_where_another_has_replaced_it() {
     let above = Stamp(two.siblings[0].stamp.0 + 1_000_000);
     let (again, context, stamp) = remint(&two, &first, above, mint(1, 2));
     assert_eq!(texts(&again), ["a"]);
-    assert!(stamp > above && context.covers(two.siblings[0].dot));
+    assert!(stamp > above);
+    assert!(context.covers(two.siblings[0].dot));
     std::assert_matches!(apply(Some(&again), &first, mint(1, 3)), Outcome::Duplicate { stamp: then, .. } if then == stamp);
 }
 
@@ -394,9 +399,8 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
             };
             replica = merge(&replica, &object, kind);
             coordinator = object;
-            assert!(
-                coordinator.ops.len() <= KEYED_OPS_MAX && replica.ops.len() <= KEYED_OPS_MERGED_MAX
-            );
+            assert!(coordinator.ops.len() <= KEYED_OPS_MAX);
+            assert!(replica.ops.len() <= KEYED_OPS_MERGED_MAX);
             for holder in [&coordinator, &replica] {
                 let retry = keyed_at(
                     holder,

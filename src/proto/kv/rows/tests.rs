@@ -376,10 +376,8 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
     };
     assert!(!is_doubtful(Some((2, 2)), Some((2, 2))));
     for other in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {
-        assert!(
-            is_doubtful(Some((2, 2)), other) && is_doubtful(other, Some((2, 2))),
-            "{other:?}"
-        );
+        assert!(is_doubtful(Some((2, 2)), other), "{other:?}");
+        assert!(is_doubtful(other, Some((2, 2))), "{other:?}");
     }
     assert!(is_doubtful(Some((3, 2)), Some((3, 2))));
 }

@@ -262,7 +262,8 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
     advanced.advance(9000);
     assert!(!advanced.undo_take(&undo));
 
-    assert!(row.undo_take(&undo) && !row.undo_take(&undo));
+    assert!(row.undo_take(&undo));
+    assert!(!row.undo_take(&undo));
     std::assert_matches!(
         at(&mut row, 9000, &TAKE),
         Reply::Taken(LeasedJob { nth_try: 1, .. })

@@ -183,16 +183,18 @@ fn a_collection_copies_nothing_into_the_reserve() {
         reserve: 100 << 20,
     };
 
-    assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 0);
-    assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
+    assert!(collect(&index, tight).is_incomplete());
+    assert!(index.chunk_bytes() == 0);
+    assert!(!collect(&index, ROOM).is_incomplete());
+    assert!(index.chunk_bytes() == live_bytes(&model));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), []);
 
     (0..25).for_each(|number| remove(&index, &mut model, number));
     assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
-    assert!(
-        collect(&index, tight).is_incomplete() && index.chunk_bytes() == 2 * live_bytes(&model)
-    );
-    assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
+    assert!(collect(&index, tight).is_incomplete());
+    assert!(index.chunk_bytes() == 2 * live_bytes(&model));
+    assert!(!collect(&index, ROOM).is_incomplete());
+    assert!(index.chunk_bytes() == live_bytes(&model));
 }
 
 #[test]
@@ -236,6 +238,8 @@ fn a_damaged_chunk_keeps_only_its_own_file() {
     bytes[100] ^= 1;
     fs::write(&damaged, bytes).unwrap();
 
-    assert!(garbage.exists() && collect(&index, ROOM).check_damage().is_err());
-    assert!(damaged.exists() && !garbage.exists());
+    assert!(garbage.exists());
+    assert!(collect(&index, ROOM).check_damage().is_err());
+    assert!(damaged.exists());
+    assert!(!garbage.exists());
 }

@@ -137,7 +137,9 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
     assert_eq!(index.get(b"a").unwrap().unwrap(), b"1");
     assert_eq!(index.get_bulk(b"a").unwrap().as_deref(), Some(&b"1"[..]));
     assert_eq!(all(&index).len(), 2);
-    assert!(index.bytes() > 0 && !index.is_full() && index.last_change().is_some());
+    assert!(index.bytes() > 0);
+    assert!(!index.is_full());
+    assert!(index.last_change().is_some());
     drop(index.freeze(Vec::new()));
 }
 

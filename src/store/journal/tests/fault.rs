@@ -253,12 +253,12 @@ fn a_full_disk_refuses_until_there_is_room_again() {
         acked.push(record);
         let notifications = rig.notifications.lock();
         assert_eq!(notifications.committed, acked);
+        assert!(notifications.refused.len() >= refused);
         assert!(
-            notifications.refused.len() >= refused
-                && notifications
-                    .refused
-                    .iter()
-                    .all(|record| !acked.contains(record))
+            notifications
+                .refused
+                .iter()
+                .all(|record| !acked.contains(record))
         );
     }
     rig.journal.close();
@@ -310,10 +310,8 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
             assert_keeps(&disk, &acked);
         }
         let report = open(&disk, SIZES).unwrap().report;
-        assert!(
-            report.cut.is_none() && report.repairs.is_empty(),
-            "{report:?}"
-        );
+        assert!(report.cut.is_none(), "{report:?}");
+        assert!(report.repairs.is_empty(), "{report:?}");
     }
     assert!(refused > 100, "{refused}");
 }

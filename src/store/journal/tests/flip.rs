@@ -361,7 +361,8 @@ fn salvage_does_without_a_superblock() {
     let disk = built.disk();
     disk.remove(superblock::NAME).unwrap();
     let salvage = salvage::read(&Arc::new(disk)).unwrap();
-    assert!(salvage.superblock.is_none() && salvage.missing.is_empty());
+    assert!(salvage.superblock.is_none());
+    assert!(salvage.missing.is_empty());
     assert_eq!(
         salvage.groups.into_values().collect::<Vec<_>>(),
         built.groups

@@ -62,7 +62,9 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     let store = rig.open(MemoryIndex::default(), true);
     let slot = place("a").partition();
     put(&store, "a", "here").durable_blocking().unwrap();
-    assert!(store.agree_to_floor(slot, 3) && !store.raise_floor(slot, 2) && store.floor(slot) == 3);
+    assert!(store.agree_to_floor(slot, 3));
+    assert!(!store.raise_floor(slot, 2));
+    assert!(store.floor(slot) == 3);
     let elsewhere = (0..)
         .map(|n: u32| place(&n.to_string()))
         .find(|key| key.partition() == slot)

@@ -79,8 +79,9 @@ fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
         let refused = csv(file.as_bytes()).unwrap_err();
         assert!(refused.contains("`--skip-lines"), "{file:?}: {refused}");
         let rows = read(file.as_bytes(), &skipping(lines)).unwrap();
+        assert!(rows.len() == 2, "{rows:?}");
         assert!(
-            rows.len() == 2 && rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)),
+            rows[0].starts_with(&format!(r#"{} a={{"id":"a","#, lines + 2)),
             "{rows:?}"
         );
     }
@@ -383,10 +384,9 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
             },
         )
         .unwrap();
-        assert!(
-            rows.len() == 2 && rows[0].starts_with("1 ") && rows[0].contains(r#","name":"#),
-            "{rows:?}"
-        );
+        assert!(rows.len() == 2, "{rows:?}");
+        assert!(rows[0].starts_with("1 "), "{rows:?}");
+        assert!(rows[0].contains(r#","name":"#), "{rows:?}");
     }
     for words in [
         "pump,DE\nfan,DE\nvalve,DE\n",
@@ -399,7 +399,8 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
             "{words}"
         );
     }
-    assert!(csv(b"4711\n4712\n").is_err() && csv(b"4711,7\n").is_err());
+    assert!(csv(b"4711\n4712\n").is_err());
+    assert!(csv(b"4711,7\n").is_err());
     assert_eq!(
         read(b"site,7\na,1\n", &skipping(0)).unwrap(),
         [r#"2 a={"site":"a","7":"1"}"#]
@@ -417,8 +418,9 @@ fn a_header_of_hours_is_found_below_a_title() {
         prices("C")
     );
     let rows = csv(file.as_bytes()).unwrap();
+    assert!(rows.len() == 3, "{rows:?}");
     assert!(
-        rows.len() == 3 && rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#),
+        rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#),
         "{rows:?}"
     );
 }
@@ -453,10 +455,8 @@ fn a_subtotal_a_heading_or_a_ruled_line_is_rejected_and_a_sparse_row_is_not() {
         "Total 2026,all,6",
     ] {
         let rows = with(row);
-        assert!(
-            rows[3].contains("this row may be") && rows[4].starts_with("6 A4="),
-            "{rows:?}"
-        );
+        assert!(rows[3].contains("this row may be"), "{rows:?}");
+        assert!(rows[4].starts_with("6 A4="), "{rows:?}");
     }
     for row in ["B7,,6", "AAXX,,6", "B7,Total Energies,6", "Spare parts,d,6"] {
         assert!(!with(row)[3].contains("this row may be"), "{row}");

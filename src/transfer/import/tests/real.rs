@@ -78,10 +78,8 @@ fn a_header_or_a_key_may_begin_with_a_hash() {
         ("# of items,name\nmany,clear\n", 1),
     ] {
         let read = csv(file.as_bytes()).unwrap();
-        assert!(
-            read.len() == rows && read[0].starts_with("2 "),
-            "{file}: {read:?}"
-        );
+        assert!(read.len() == rows, "{file}: {read:?}");
+        assert!(read[0].starts_with("2 "), "{file}: {read:?}");
     }
 }
 
@@ -116,10 +114,8 @@ fn a_column_without_a_name_of_its_own_gets_one() {
         rows[1],
         r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#
     );
-    assert!(
-        notes.contains("line 52 is the header") && notes.contains("no name for column 4"),
-        "{notes}"
-    );
+    assert!(notes.contains("line 52 is the header"), "{notes}");
+    assert!(notes.contains("no name for column 4"), "{notes}");
 }
 
 #[test]
@@ -157,8 +153,9 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
     ] {
         let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last}\n");
         let rows = csv(file.as_bytes()).unwrap();
+        assert!(rows.len() == 3, "{rows:?}");
         assert!(
-            rows.len() == 3 && rows[2].contains(&format!("1: this row may be {what};")),
+            rows[2].contains(&format!("1: this row may be {what};")),
             "{rows:?}"
         );
 
@@ -175,10 +172,8 @@ fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
                 },
             )
             .unwrap();
-            assert!(
-                rows.len() == stored && rows.iter().all(|row| row.contains("={")),
-                "{rows:?}"
-            );
+            assert!(rows.len() == stored, "{rows:?}");
+            assert!(rows.iter().all(|row| row.contains("={")), "{rows:?}");
         }
     }
 
@@ -203,7 +198,8 @@ fn a_footer_below_one_column_is_rejected() {
         ("a1\na2\na3", "3 rows selected."),
     ] {
         let rows = csv(format!("id\n{values}\n\n{last}\n").as_bytes()).unwrap();
-        assert!(rows.len() == 4 && rows[3].contains("a footer;"), "{rows:?}");
+        assert!(rows.len() == 4, "{rows:?}");
+        assert!(rows[3].contains("a footer;"), "{rows:?}");
     }
 
     for (text, stored) in [

@@ -135,10 +135,8 @@ fn other_archives_and_damaged_workbooks_get_advice() {
     ];
     for (file, advice) in files {
         let refused = rows_of(&file).unwrap_err();
-        assert!(
-            refused.contains(advice) && refused.ends_with("nothing was stored"),
-            "{refused}"
-        );
+        assert!(refused.contains(advice), "{refused}");
+        assert!(refused.ends_with("nothing was stored"), "{refused}");
     }
 }
 

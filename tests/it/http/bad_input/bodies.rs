@@ -74,10 +74,8 @@ async fn announced(bench: &Bench, head: &str) {
     let len = stream.read(&mut answer).await.unwrap();
     let answer = String::from_utf8_lossy(&answer[..len]);
     assert!(answer.starts_with("HTTP/1.1 413 "), "{head}: {answer}");
-    assert!(
-        answer.contains("\"code\":\"too_large\"") && answer.contains("nothing was changed"),
-        "{answer}"
-    );
+    assert!(answer.contains("\"code\":\"too_large\""), "{answer}");
+    assert!(answer.contains("nothing was changed"), "{answer}");
     assert!(
         answer.to_lowercase().contains("\r\nconnection: close\r\n"),
         "{answer}"

@@ -377,7 +377,8 @@ pub async fn unknown_fields(bench: &Bench) {
                     let proper = [400, 422].contains(&status)
                         || (status == 503 && reply.problem().1 == "no_quorum");
                     assert!(proper, "{method} {path}{value}: {}", reply.text());
-                    assert!(!reply.text().is_empty() && (status == 503 || !name.is_empty()));
+                    assert!(!reply.text().is_empty());
+                    assert!(status == 503 || !name.is_empty());
                 }
             }
             for name in [
@@ -679,7 +680,8 @@ pub async fn dated_rows(bench: &Bench) {
                 let line = json!({ "key": "k", "value": 1, field: "2036-11-20T00:00:00Z" }).to_string();
                 let reply = send(bench, "POST", "/v1/buckets/l/import?format=ndjson", line).await;
                 assert_eq!(reply.problem().0, 422, "{reply:?}");
-                assert!(reply.text().contains("line 1, ") && reply.text().contains(&format!("`{field}`")), "{reply:?}");
+                assert!(reply.text().contains("line 1, "), "{reply:?}");
+                assert!(reply.text().contains(&format!("`{field}`")), "{reply:?}");
             }
             let op = json!({ "op": "put", "bucket": "l", "key": "k", "value": 1, "at": "2036-11-20T00:00:00Z" });
             let reply = send(bench, "POST", "/v1/batch", json!({ "ops": [op] }).to_string()).await;

@@ -249,10 +249,8 @@ impl Site {
         let meter = call(&owner, "GET", "/v1/kv/meters/hills-1", &[], "")
             .await
             .json();
-        assert!(
-            meter["format"] == 2 && meter["state"]["unbilled"].is_array(),
-            "{meter}"
-        );
+        assert!(meter["format"] == 2, "{meter}");
+        assert!(meter["state"]["unbilled"].is_array(), "{meter}");
     }
 
     async fn suffer(&mut self, fault: Fault, number: usize) {
@@ -324,7 +322,8 @@ impl Site {
                 .try_wait()
                 .unwrap()
                 .is_none();
-            assert!(is_up && !log.contains("Traceback"), "{name}: {log}");
+            assert!(is_up, "{name}: {log}");
+            assert!(!log.contains("Traceback"), "{name}: {log}");
         }
         eventually("the nodes are ready", async || {
             futures_util::future::join_all(self.nodes.iter().map(Node::is_ready))

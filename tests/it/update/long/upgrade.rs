@@ -30,8 +30,9 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     ends(&site.nodes[0], &["finished"]).await;
     for at in 0..3 {
         let examined = site.ask(at, "/v1/doctor").await.unwrap();
+        assert!(examined["checks"].is_array(), "{examined}");
         assert!(
-            examined["checks"].is_array() && !examined.to_string().contains(r#""verdict":"fail""#),
+            !examined.to_string().contains(r#""verdict":"fail""#),
             "{examined}"
         );
     }
@@ -43,11 +44,11 @@ async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     until_alarm(&site.nodes[0].owner(), "program_outdated", true).await;
 
     let mut joiner = site.spawn(3, &["--join".to_owned(), site.invite().await]);
+    assert!(!joiner.wait().success(), "{}", joiner.log());
     assert!(
-        !joiner.wait().success()
-            && joiner
-                .log()
-                .contains(&format!("needs release {}", required_release())),
+        joiner
+            .log()
+            .contains(&format!("needs release {}", required_release())),
         "{}",
         joiner.log()
     );

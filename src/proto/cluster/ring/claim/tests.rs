@@ -129,9 +129,10 @@ fn every_prefix_of_an_equal_cluster_is_even() {
             let least = counts.values().min().unwrap();
             let most = counts.values().max().unwrap();
             assert!(
-                counts.len() == nodes.len() && most - least <= 2,
+                counts.len() == nodes.len(),
                 "{len} nodes, first {prefix}: {counts:?}"
             );
+            assert!(most - least <= 2, "{len} nodes, first {prefix}: {counts:?}");
         }
     }
 }

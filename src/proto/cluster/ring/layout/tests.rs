@@ -45,7 +45,8 @@ fn a_cluster_of_one_answers_alone() {
         assert_eq!(writes(assignment, numbers(3, 2, 2)), [(nodes(&[1]), 1)]);
         assert_eq!(reads(assignment, numbers(3, 2, 2)), (nodes(&[1]), 1));
     }
-    assert!(layout.is_at_rest() && layout.is_settled(numbers(3, 2, 2)));
+    assert!(layout.is_at_rest());
+    assert!(layout.is_settled(numbers(3, 2, 2)));
 }
 
 #[test]
@@ -67,10 +68,8 @@ fn a_bucket_counts_within_its_first_n_and_reads_only_the_synced() {
         [(nodes(&[5, 3, 1, 2]), 3)]
     );
     assert_eq!(reads(&assignment, numbers(5, 1, 5)), (nodes(&[5, 1, 2]), 3));
-    assert!(
-        assignment.is_owner(NodeId(1), numbers(3, 1, 3))
-            && !assignment.is_owner(NodeId(2), numbers(3, 1, 3))
-    );
+    assert!(assignment.is_owner(NodeId(1), numbers(3, 1, 3)));
+    assert!(!assignment.is_owner(NodeId(2), numbers(3, 1, 3)));
 }
 
 #[test]

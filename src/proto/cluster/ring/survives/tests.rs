@@ -157,5 +157,6 @@ fn weak_buckets_are_apart() {
         (1, 0)
     );
     let none = survives(&six, &nodes(&ALL).into_iter().collect(), &buckets[..1]);
-    assert!(none.strict.is_none() && none.weak.is_some());
+    assert!(none.strict.is_none());
+    assert!(none.weak.is_some());
 }

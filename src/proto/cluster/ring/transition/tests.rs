@@ -166,7 +166,8 @@ fn a_target_is_replaced_until_it_is_read_and_back_is_a_way_too() {
         (assignment.epoch, assignment.target().owners.clone()),
         (layout.version, nodes(&[1, 2, 5]))
     );
-    assert!(layout.leaving.contains_key(&NodeId(3)) && !layout.leaving.contains_key(&NodeId(4)));
+    assert!(layout.leaving.contains_key(&NodeId(3)));
+    assert!(!layout.leaving.contains_key(&NodeId(4)));
     layout.commit(plan(&layout, &[3, 2, 1]), &three).unwrap();
     let assignment = layout.assignment(P);
     assert_eq!((phase(&layout), assignment.epoch), ("Rest", layout.version));
@@ -245,9 +246,13 @@ fn a_source_is_synced_and_enough_of_them_meet_every_write() {
     );
     let enough =
         |ids: &[u64]| sources[0].enough(&ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>());
-    assert!(enough(&[1, 2]) && enough(&[3, 1]));
+    assert!(enough(&[1, 2]));
+    assert!(enough(&[3, 1]));
     // Of 1, 2, 3 two are needed, of 1 to 5 as many.
-    assert!(!enough(&[1, 5]) && !enough(&[4, 5]) && !enough(&[2]) && !enough(&[]));
+    assert!(!enough(&[1, 5]));
+    assert!(!enough(&[4, 5]));
+    assert!(!enough(&[2]));
+    assert!(!enough(&[]));
     // The fourth is concerned by the larger bucket only.
     let sources = layout.assignment(P).sources(NodeId(4), &buckets);
     assert!(sources[0].enough(&nodes(&[4, 5]).into_iter().collect()));
@@ -271,10 +276,8 @@ fn an_owner_that_comes_late_merges_one_that_is_synced() {
     assert_eq!((early[0].since, early[0].from_list), (late[0].since, 1));
     assert_eq!(late[0].from_list, late[0].since);
     assert_eq!((late.len(), late[0].from()), (1, nodes(&[1, 2])));
-    assert!(
-        late[0].enough(&nodes(&[2]).into_iter().collect())
-            && !late[0].enough(&nodes(&[3]).into_iter().collect())
-    );
+    assert!(late[0].enough(&nodes(&[2]).into_iter().collect()));
+    assert!(!late[0].enough(&nodes(&[3]).into_iter().collect()));
     // A new transition: it can still join the old list, and the new one only as everybody else.
     layout.commit(plan(&layout, &[1, 3, 4]), &three).unwrap();
     let sources = layout.assignment(P).sources(NodeId(3), &three);
@@ -303,7 +306,8 @@ fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
     let late = layout
         .assignment(P)
         .sources(NodeId(3), &[three[0], numbers(1, 1, 1)]);
-    assert!(late[0].enough(&[NodeId(2)].into()) && !late[0].enough(&BTreeSet::new()));
+    assert!(late[0].enough(&[NodeId(2)].into()));
+    assert!(!late[0].enough(&BTreeSet::new()));
 }
 
 #[test]
@@ -325,7 +329,8 @@ fn a_node_forgets_what_is_not_its_own_once_all_owners_have_it() {
         forgets(&layout, 1),
         "also though it is in the list, as the fourth of three"
     );
-    assert!(!forgets(&layout, 2) && forgets(&layout, 9));
+    assert!(!forgets(&layout, 2));
+    assert!(forgets(&layout, 9));
     assert!(!layout.may_forget(NodeId(1), P, numbers(5, 3, 3)));
 }
 
@@ -392,7 +397,8 @@ fn a_change_of_numbers_that_no_list_feels_is_done_at_once_and_holds_when_one_doe
     let bucket = layout
         .change_numbers(numbers(3, 2, 2), Numbers { n: 5, r: 3, w: 3 })
         .unwrap();
-    assert!(bucket == numbers(5, 3, 3) && layout == before);
+    assert!(bucket == numbers(5, 3, 3));
+    assert!(layout == before);
     // Going back to where a change of numbers began does not undo that change.
     let mut layout = rest(&[1, 2, 3], &[bucket]);
     let bucket = layout
@@ -422,7 +428,11 @@ fn a_list_that_old_numbers_still_hold_on_gets_no_tail_that_they_would_count() {
         .change_numbers(from, Numbers { n: 3, r: 2, w: 2 })
         .unwrap();
     assert!(
-        phase(&layout) == "Rest" && !layout.is_settled(bucket),
+        phase(&layout) == "Rest",
+        "the others change, three owners are the same"
+    );
+    assert!(
+        !layout.is_settled(bucket),
         "the others change, three owners are the same"
     );
     layout

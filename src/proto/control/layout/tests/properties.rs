@@ -35,14 +35,10 @@ impl World {
         for (_, assignment) in state.layout.assignments() {
             for list in assignment.lists() {
                 let owners: BTreeSet<_> = list.owners.iter().collect();
-                assert!(
-                    owners.len() == list.owners.len() && (1..=9).contains(&owners.len()),
-                    "{list:?}"
-                );
-                assert!(
-                    list.synced.is_sorted_by(|a, b| a < b)
-                        && list.synced.iter().all(|n| owners.contains(n))
-                );
+                assert!(owners.len() == list.owners.len(), "{list:?}");
+                assert!((1..=9).contains(&owners.len()), "{list:?}");
+                assert!(list.synced.is_sorted_by(|a, b| a < b));
+                assert!(list.synced.iter().all(|n| owners.contains(n)));
                 assert!(
                     owners.iter().all(|node| state.layout.lists(**node)),
                     "{list:?}"
@@ -240,7 +236,8 @@ impl World {
             "{:?}",
             states(&self.state)
         );
-        assert!(self.state.gone.is_empty() && self.state.layout.leaving.is_empty());
+        assert!(self.state.gone.is_empty());
+        assert!(self.state.layout.leaving.is_empty());
         assert_eq!(self.state.layout.nodes, self.state.target_candidates());
         let joined = |(node, member): (&NodeId, &crate::control::members::Member)| {
             member.state != Joining || !self.state.layout.nodes.contains_key(node)

@@ -82,7 +82,8 @@ fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
     );
     assert!(!write.is_done(), "the third may still answer");
     write.handle(NodeId(2), HELD, 3);
-    assert!(write.is_done() && effects(&mut write).is_empty());
+    assert!(write.is_done());
+    assert!(effects(&mut write).is_empty());
 }
 
 #[test]
