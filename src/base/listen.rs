@@ -3,7 +3,7 @@
 //! The scheme is mandatory, so that nothing guesses whether a token travels in the clear.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The address that messages suggest for a node that devices on other machines must reach.
 pub const EVERYWHERE: &str = "https://0.0.0.0:7480";
@@ -27,24 +27,51 @@ impl fmt::Display for Listen {
     }
 }
 
+/// Why a URL is not one to listen on. The message suggests a valid form.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseListenError {
+    #[error("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480")]
+    Malformed { url: String },
+    #[error("`{url}` does not say how it is spoken to; write {}", suggest_urls(.address))]
+    NoScheme { url: String, address: SocketAddr },
+    #[error(
+        "`{url}` is not an address with a port ({source}); write https://0.0.0.0:7480 or http://127.0.0.1:7480"
+    )]
+    InvalidAddress { url: String, source: AddrParseError },
+    #[error(
+        "`{url}` is not a loopback address, and plain HTTP is served on loopback only; write https://{address}"
+    )]
+    NotLoopback { url: String, address: SocketAddr },
+}
+
 impl Listen {
-    /// Parses a URL of scheme, address and port. An error suggests a valid form.
-    pub fn parse(url: &str) -> Result<Self, String> {
-        let (tls, address) = match url.split_once("://") {
+    /// Parses a URL of scheme, address and port.
+    pub fn parse(text: &str) -> Result<Self, ParseListenError> {
+        let url = || text.to_owned();
+        let (tls, address) = match text.split_once("://") {
             Some(("https", address)) => (true, address),
             Some(("http", address)) => (false, address),
-            Some(_) | None => return Err(missing_scheme_message(url)),
+            Some(_) | None => {
+                return Err(match text.parse() {
+                    Ok(address) => ParseListenError::NoScheme {
+                        url: url(),
+                        address,
+                    },
+                    Err(_) => ParseListenError::Malformed { url: url() },
+                });
+            }
         };
 
-        let address: SocketAddr = address.trim_end_matches('/').parse().map_err(|error| {
-            format!(
-                "`{url}` is not an address with a port ({error}); write https://0.0.0.0:7480 or http://127.0.0.1:7480"
-            )
-        })?;
+        let address: SocketAddr = address
+            .trim_end_matches('/')
+            .parse()
+            .map_err(|source| ParseListenError::InvalidAddress { url: url(), source })?;
 
         if !tls && !address.ip().is_loopback() {
-            let reason = "is not a loopback address, and plain HTTP is served on loopback only";
-            return Err(format!("`{url}` {reason}; write https://{address}"));
+            return Err(ParseListenError::NotLoopback {
+                url: url(),
+                address,
+            });
         }
         Ok(Self { address, tls })
     }
@@ -116,17 +143,11 @@ pub fn to_open(url: &str, own_addresses: &[IpAddr]) -> String {
     .to_string()
 }
 
-fn missing_scheme_message(url: &str) -> String {
-    match url.parse::<SocketAddr>() {
-        Ok(address) if address.ip().is_loopback() => {
-            format!(
-                "`{url}` does not say how it is spoken to; write http://{address} or https://{address}"
-            )
-        }
-        Ok(address) => format!("`{url}` does not say how it is spoken to; write https://{address}"),
-        Err(_) => {
-            format!("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480")
-        }
+fn suggest_urls(address: &SocketAddr) -> String {
+    if address.ip().is_loopback() {
+        format!("http://{address} or https://{address}")
+    } else {
+        format!("https://{address}")
     }
 }
 
@@ -225,7 +246,7 @@ mod tests {
             ("off", "not of the form"),
             ("", "not of the form"),
         ] {
-            let error = Listen::parse(bad).unwrap_err();
+            let error = Listen::parse(bad).unwrap_err().to_string();
             assert!(error.contains(error_of), "{bad}: {error}");
         }
     }

@@ -16,18 +16,32 @@ pub struct Proxy {
     pub authorization: Option<Redacted<String>>,
 }
 
+/// Why a text is not the URL of a proxy. It never quotes the text, which may contain a password.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ParseProxyError {
+    #[error(
+        "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign"
+    )]
+    Malformed,
+    #[error(
+        "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash"
+    )]
+    InvalidLogin,
+}
+
 impl FromStr for Proxy {
-    /// The error never quotes the text, because the text may contain a password.
-    type Err = &'static str;
+    type Err = ParseProxyError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const FORM: &str = "write it as http://HOST:PORT; a login stands before the host, as USER:PASSWORD and an at sign";
-        let rest = text.strip_prefix("http://").ok_or(FORM)?;
+        let rest = text
+            .strip_prefix("http://")
+            .ok_or(ParseProxyError::Malformed)?;
         let (login, address) = match rest.rsplit_once('@') {
             Some((login, address)) => (Some(login), address),
             None => (None, rest),
         };
-        let (host, port) = host_and_port(address.trim_end_matches('/')).ok_or(FORM)?;
+        let (host, port) =
+            host_and_port(address.trim_end_matches('/')).ok_or(ParseProxyError::Malformed)?;
 
         // Other characters would keep `redact` from finding the whole password.
         let is_plain = |login: &str| {
@@ -36,9 +50,7 @@ impl FromStr for Proxy {
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-._~%:!$*+".contains(&byte))
         };
         if login.is_some_and(|login| !is_plain(login) || !login.contains(':')) {
-            return Err(
-                "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash",
-            );
+            return Err(ParseProxyError::InvalidLogin);
         }
 
         Ok(Self {

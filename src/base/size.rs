@@ -3,9 +3,23 @@
 const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 const NO_LIMIT: &str = "none";
 
-/// Parses `64MiB`, `1GiB` or `512KiB`. An error names the expected form.
-pub fn parse(text: &str) -> Result<u64, String> {
-    let invalid_size = || format!("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB");
+/// A text that is not a size.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{text}` is not a size: write it as 512KiB, 64MiB or 1GiB")]
+pub struct ParseSizeError {
+    text: String,
+}
+
+/// A text that is neither a size nor `none`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}, or {NO_LIMIT}")]
+pub struct ParseLimitError(#[from] ParseSizeError);
+
+/// Parses `64MiB`, `1GiB` or `512KiB`.
+pub fn parse(text: &str) -> Result<u64, ParseSizeError> {
+    let invalid_size = || ParseSizeError {
+        text: text.to_owned(),
+    };
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
 
@@ -18,11 +32,11 @@ pub fn parse(text: &str) -> Result<u64, String> {
 }
 
 /// Like [`parse`], and `none` means 0.
-pub fn parse_limit(text: &str) -> Result<u64, String> {
+pub fn parse_limit(text: &str) -> Result<u64, ParseLimitError> {
     if [NO_LIMIT, "0"].contains(&text) {
         Ok(0)
     } else {
-        parse(text).map_err(|why| format!("{why}, or {NO_LIMIT}"))
+        Ok(parse(text)?)
     }
 }
 

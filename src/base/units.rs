@@ -1,6 +1,7 @@
 //! Writes sizes, counts and durations for people, and reads the durations that they type.
 
 use std::borrow::Borrow;
+use std::num::ParseIntError;
 
 /// Units of a size, each 1024 times the one before.
 const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -87,12 +88,22 @@ pub fn short_duration(ms: u64) -> String {
     }
 }
 
+/// Why a text is not a duration.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseDurationError {
+    #[error("`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d")]
+    NoUnit { text: String },
+    #[error("`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d")]
+    UnknownUnit { text: String },
+    #[error("`{text}` is not a duration ({source}): write it as 30s, 10m, 2h or 7d")]
+    InvalidNumber { text: String, source: ParseIntError },
+    #[error("`{text}` is too long")]
+    Overflow { text: String },
+}
+
 /// Parses `500ms`, `30s`, `10m`, `2h`, `7d` into milliseconds. A number without a unit is refused,
 /// because it is ambiguous.
-///
-/// # Errors
-/// The error is a sentence that describes the expected form.
-pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
+pub fn parse_duration_ms(text: &str) -> Result<u64, ParseDurationError> {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (number, unit) = text.split_at(digits);
     let factor: u64 = match unit {
@@ -101,24 +112,19 @@ pub fn parse_duration_ms(text: &str) -> Result<u64, String> {
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        "" => {
-            return Err(format!(
-                "`{text}` has no unit: write it as 500ms, 30s, 10m, 2h or 7d"
-            ));
-        }
-        _ => {
-            return Err(format!(
-                "`{text}` is not a duration: write it as 500ms, 30s, 10m, 2h or 7d"
-            ));
-        }
+        "" => return Err(ParseDurationError::NoUnit { text: text.into() }),
+        _ => return Err(ParseDurationError::UnknownUnit { text: text.into() }),
     };
 
-    let number: u64 = number.parse().map_err(|error| {
-        format!("`{text}` is not a duration ({error}): write it as 30s, 10m, 2h or 7d")
-    })?;
+    let number: u64 = number
+        .parse()
+        .map_err(|source| ParseDurationError::InvalidNumber {
+            text: text.into(),
+            source,
+        })?;
     number
         .checked_mul(factor)
-        .ok_or_else(|| format!("`{text}` is too long"))
+        .ok_or_else(|| ParseDurationError::Overflow { text: text.into() })
 }
 
 #[cfg(test)]

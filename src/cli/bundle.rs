@@ -485,9 +485,34 @@ fn show_report(report: &Path) {
     }
 }
 
+/// Why files are not all the parts of one bundle.
+#[derive(Debug, thiserror::Error)]
+enum PartsError {
+    #[error("{path} is not one of the {count} parts of {bundle}")]
+    OtherBundle {
+        path: PathBuf,
+        count: u16,
+        bundle: String,
+    },
+    #[error(
+        "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
+        join_numbers(.missing)
+    )]
+    Missing {
+        missing: Vec<u16>,
+        first: u16,
+        count: u16,
+        id: String,
+    },
+}
+
+fn join_numbers(numbers: &[u16]) -> String {
+    Vec::from_iter(numbers.iter().map(u16::to_string)).join(", ")
+}
+
 /// Sorts the parts of a bundle by number, and drops duplicates. Files without a number are sorted
-/// by name. Fails if a part is missing or belongs to another bundle.
-fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
+/// by name.
+fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, PartsError> {
     let numbered: Option<Vec<_>> = paths
         .iter()
         .map(|path| Some((parse_part_name(path)?, path)))
@@ -505,29 +530,31 @@ fn sort_parts(paths: &[PathBuf]) -> Result<Vec<PathBuf>, String> {
         .iter()
         .find(|((name, of, _), _)| (name, of) != (bundle, count))
     {
-        return Err(format!(
-            "{} is not one of the {count} parts of {bundle}",
-            other.display()
-        ));
+        return Err(PartsError::OtherBundle {
+            path: PathBuf::clone(other),
+            count: *count,
+            bundle: (*bundle).to_owned(),
+        });
     }
 
     let parts: BTreeMap<u16, &PathBuf> = numbered
         .iter()
         .map(|((.., number), path)| (*number, *path))
         .collect();
-    let missing: Vec<String> = (1..=*count)
+    let missing: Vec<u16> = (1..=*count)
         .filter(|number| !parts.contains_key(number))
-        .map(|number| number.to_string())
         .collect();
-    let Some(first) = missing.first() else {
+    let Some(&first) = missing.first() else {
         return Ok(parts.into_values().cloned().collect());
     };
 
     let id = bundle.strip_prefix("ringfort-").unwrap_or(bundle);
-    Err(format!(
-        "missing: part {} of {count}; ask the site for `ringfort bundle send --id {id} --part {first}`",
-        missing.join(", ")
-    ))
+    Err(PartsError::Missing {
+        missing,
+        first,
+        count: *count,
+        id: id.to_owned(),
+    })
 }
 
 /// Parses `BUNDLE.zip.part002of003` into the bundle's name, the count of parts and the part's

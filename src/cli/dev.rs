@@ -79,15 +79,17 @@ pub struct DevArguments {
     app: Option<PathBuf>,
 }
 
+/// An `--import` without an equals sign.
+#[derive(Debug, thiserror::Error)]
+#[error("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")]
+struct ParseImportError;
+
 /// Parses `BUCKET=FILE[:KEYFIELD]`.
-fn parse_import(argument: OsString) -> Result<ImportArguments, String> {
+fn parse_import(argument: OsString) -> Result<ImportArguments, ParseImportError> {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let path = |bytes| PathBuf::from(OsStr::from_bytes(bytes));
     let mut parts = argument.as_bytes().splitn(2, |byte| *byte == b'=');
-    let (bucket, rest) = parts
-        .next()
-        .zip(parts.next())
-        .ok_or("write it as BUCKET=FILE or BUCKET=FILE:KEYFIELD")?;
+    let (bucket, rest) = parts.next().zip(parts.next()).ok_or(ParseImportError)?;
 
     let mut parts = rest.rsplitn(2, |byte| *byte == b':');
     let (file, key) = match parts.next().zip(parts.next()) {
@@ -434,7 +436,7 @@ async fn prepare(
             Failure::new(exit, format!("{}: {message}", import.file.display()))
         };
         let summary = text::import_summary(import, &read(&report.map_err(with_file_name)?)?);
-        output::note(summary.map_err(|message| Failure::new(Exit::BadData, message))?);
+        output::note(summary?);
     }
 
     let sign_in = sign_in_path(&control_client).await?;

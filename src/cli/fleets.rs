@@ -21,7 +21,7 @@ use ringfort_base::{size, units, user_file};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
-use ringfort_proto::access::fleet::check_id;
+use ringfort_proto::access::fleet::{InvalidSiteName, check_id, check_site_name};
 
 /// This many ids fit into one request, even at their longest and with every byte escaped.
 const IDS_PER_REQUEST: usize = 240;
@@ -148,7 +148,7 @@ pub struct DeviceArguments {
     ids: Option<PathBuf>,
 }
 
-fn bad_data(what: impl std::fmt::Display, reason: &str) -> Failure {
+fn bad_data(what: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
     Failure::new(
         Exit::BadData,
         format!("{what}: {reason}; nothing was changed"),
@@ -165,7 +165,7 @@ impl DeviceArguments {
                 .map(|id| {
                     check_id(id)
                         .map(|()| id.clone())
-                        .map_err(|reason| bad_data(id.escape_debug(), &reason))
+                        .map_err(|error| bad_data(id.escape_debug(), error))
                 })
                 .collect();
         };
@@ -183,16 +183,14 @@ impl DeviceArguments {
             .filter(|(_, id)| !id.is_empty());
 
         let check_line = |(number, id): (u64, &str)| {
+            let place = || format!("{}, line {number}", file.display());
             // The rows of a table would match no device, so a stolen device would stay unblocked.
-            let is_table = id.contains([',', ';', '"', '\t']);
-            let checked = if is_table {
-                Err("this looks like a table; save only the ids, one on each line".to_owned())
-            } else {
-                check_id(id)
-            };
-            checked.map(|()| id.to_owned()).map_err(|reason| {
-                bad_data(format_args!("{}, line {number}", file.display()), &reason)
-            })
+            if id.contains([',', ';', '"', '\t']) {
+                let reason = "this looks like a table; save only the ids, one on each line";
+                return Err(bad_data(place(), reason));
+            }
+            check_id(id).map_err(|error| bad_data(place(), error))?;
+            Ok(id.to_owned())
         };
         lines.map(check_line).collect()
     }
@@ -326,7 +324,7 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 fn public_keys(files: &[PathBuf]) -> Result<Vec<String>, Failure> {
     let read_keys = |file: &PathBuf| {
         keys::read_public(&secret::read_whole(file, PEM_BYTES_MAX)?)
-            .map_err(|reason| bad_data(file.display(), &reason))
+            .map_err(|error| bad_data(file.display(), error))
     };
     let keys = files.iter().map(read_keys).collect::<Result<Vec<_>, _>>()?;
     Ok(keys.iter().flatten().map(keys::write_public).collect())
@@ -339,7 +337,7 @@ fn keygen(private: &Path, public: &Path) -> Done {
 
     let key = keys::generate().map_err(|error| Failure::io("randomness", &error))?;
     let factory =
-        Factory::new(key.reveal().as_bytes()).map_err(|reason| bad_data("the new key", &reason))?;
+        Factory::new(key.reveal().as_bytes()).map_err(|error| bad_data("the new key", error))?;
 
     user_file::write_new_secret(private, key.reveal().as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
@@ -358,8 +356,8 @@ fn keygen(private: &Path, public: &Path) -> Done {
     Ok(())
 }
 
-fn parse_site(text: &str) -> Result<String, String> {
-    ringfort_proto::access::fleet::check_site_name(text).map(|()| text.to_owned())
+fn parse_site(text: &str) -> Result<String, InvalidSiteName> {
+    check_site_name(text).map(|()| text.to_owned())
 }
 
 fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
@@ -383,7 +381,7 @@ fn print_tokens(
         .map(|(name, value)| (name.clone(), json!(value)))
         .collect();
     let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?)
-        .map_err(|reason| bad_data(key.display(), &reason))?;
+        .map_err(|error| bad_data(key.display(), error))?;
     factory.site = site;
 
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
@@ -391,7 +389,7 @@ fn print_tokens(
     for id in devices.read()? {
         let token = factory
             .token_with_claims(&devices.name, &id, expires_ms, &claims)
-            .map_err(|reason| bad_data(&id, &reason))?;
+            .map_err(|error| bad_data(&id, error))?;
         let line = match (as_json, is_single_device) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
             (false, true) => format!("{token}\n"),

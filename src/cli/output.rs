@@ -11,7 +11,8 @@ use ringfort_base::exit::Exit;
 mod escape;
 
 /// Why a command failed, with an exit status for scripts and a message for people.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct Failure {
     pub exit: Exit,
     /// What happened, whether anything changed, and what to do. It is empty if the command has

@@ -45,13 +45,23 @@ pub fn encrypt<W: Write>(keys: &[AgeKey], output: W) -> io::Result<StreamWriter<
         .wrap_output(output)
 }
 
-/// Decrypts with any of the keys in a file of `age-keygen`. An error never quotes a key.
-pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use<R>, String> {
+/// Why a file cannot be decrypted. It never quotes a key.
+#[derive(Debug, thiserror::Error)]
+pub enum DecryptError {
+    #[error("the key file has a passphrase; give the output of `age --decrypt FILE` in its place")]
+    Passphrase,
+    #[error("the key file has no line AGE-SECRET-KEY-1…; give the file that age-keygen wrote")]
+    NoKey,
+    #[error("it is encrypted to another key")]
+    WrongKey,
+    #[error("it cannot be decrypted: {0}")]
+    Unreadable(#[source] age::DecryptError),
+}
+
+/// Decrypts with any of the keys in a file of `age-keygen`.
+pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use<R>, DecryptError> {
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
-        return Err(
-            "the key file has a passphrase; give the output of `age --decrypt FILE` in its place"
-                .to_owned(),
-        );
+        return Err(DecryptError::Passphrase);
     }
 
     let text = ascii_text(key_file);
@@ -63,10 +73,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         .filter_map(|word| Some(Box::new(word.parse::<pq::Identity>().ok()?) as Box<dyn Identity>));
     let keys: Vec<_> = classic.chain(post_quantum).collect();
     if keys.is_empty() {
-        return Err(
-            "the key file has no line AGE-SECRET-KEY-1…; give the file that age-keygen wrote"
-                .to_owned(),
-        );
+        return Err(DecryptError::NoKey);
     }
 
     let decryptor = age::Decryptor::new_buffered(io::BufReader::new(encrypted));
@@ -74,11 +81,10 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         .and_then(|decryptor| decryptor.decrypt(keys.iter().map(AsRef::as_ref)))
         .map(Decrypted)
         .map_err(|error| {
-            let is_wrong_key = matches!(error, age::DecryptError::NoMatchingKeys);
-            if is_wrong_key {
-                "it is encrypted to another key".to_owned()
+            if matches!(error, age::DecryptError::NoMatchingKeys) {
+                DecryptError::WrongKey
             } else {
-                format!("it cannot be decrypted: {error}")
+                DecryptError::Unreadable(error)
             }
         })
 }

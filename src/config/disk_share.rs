@@ -30,10 +30,15 @@ impl DiskShare {
     }
 }
 
-impl FromStr for DiskShare {
-    type Err = String;
+/// A text that is neither a percentage nor a size.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be a share of the disk such as 20%, or a size such as 50GiB")]
+pub struct ParseDiskShareError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for DiskShare {
+    type Err = ParseDiskShareError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let share = match text.strip_suffix('%') {
             Some(number) => number
                 .trim()
@@ -44,9 +49,7 @@ impl FromStr for DiskShare {
             None if text == "0" => Some(Self::Bytes(0)),
             None => size::parse(text).ok().map(Self::Bytes),
         };
-        share.ok_or_else(|| {
-            "must be a share of the disk such as 20%, or a size such as 50GiB".to_owned()
-        })
+        share.ok_or(ParseDiskShareError)
     }
 }
 

@@ -2,14 +2,12 @@
 
 use crate::check;
 use crate::check::{
-    check_advertise, check_any, check_backup_every, check_backup_keep, check_bool,
+    ValueError, check_advertise, check_any, check_backup_every, check_backup_keep, check_bool,
     check_connections, check_layout_commit, check_listen, check_log, check_may_call, check_name,
     check_names, check_node_name, check_origins, check_path, check_path_or_empty,
     check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
     check_url_or_empty, check_volume, check_weight,
 };
-use crate::disk_share::DiskShare;
-use ringfort_proto::access::sign_on;
 
 /// A key of the configuration.
 pub(super) struct KeyDefinition {
@@ -18,8 +16,7 @@ pub(super) struct KeyDefinition {
     pub(super) help: &'static str,
     /// Whether a reload changes it without a restart.
     pub(super) live: bool,
-    /// Validates a value, and returns a message if it is invalid.
-    pub(super) check: fn(&str) -> Result<(), String>,
+    pub(super) check: fn(&str) -> Result<(), ValueError>,
 }
 
 /// All configuration keys. Only a URL can hold a secret, as its login or signature.
@@ -57,13 +54,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "this site's name, to which `fleet token --site` binds a device's token",
         live: true,
-        check: |text| {
-            if text.is_empty() {
-                Ok(())
-            } else {
-                ringfort_proto::access::fleet::check_site_name(text)
-            }
-        },
+        check: check::check_site_name,
     },
     KeyDefinition {
         name: "cluster_names",
@@ -223,7 +214,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "20%",
         help: "the most that backups take of the data's disk while `backup_dir` is not set: a percentage or a size",
         live: true,
-        check: |text| text.parse::<DiskShare>().map(drop),
+        check: check::check_disk_share,
     },
     KeyDefinition {
         name: "backup_every",
@@ -510,7 +501,7 @@ pub(super) const KEYS: [KeyDefinition; 74] = [
         default: "",
         help: "the scopes that the provider's groups give: GROUP=SCOPE; comma-separated",
         live: true,
-        check: |text| sign_on::parse_grants(text).map(drop),
+        check: check::check_grants,
     },
     KeyDefinition {
         name: "oidc_claim",

@@ -13,7 +13,7 @@ use toml_edit::Document;
 
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_base::listen::Listen;
-use ringfort_base::{file, redact, units};
+use ringfort_base::{file, units};
 use ringfort_proto::kv::backup::Schedule;
 
 pub mod age_key;
@@ -27,7 +27,7 @@ mod text;
 use check::{check_name, check_ports, list_items};
 use disk_share::DiskShare;
 use keys::KEYS;
-
+use shared::SharedValueError;
 use text::{line_and_column, text_of, text_of_file};
 
 /// Where a value came from. A later variant overrides an earlier one.
@@ -160,14 +160,18 @@ impl Config {
         Ok(config)
     }
 
-    /// Refuses a `backup_dir` below /tmp or /var/tmp for the installed service, whose unit has
+    /// Whether `backup_dir` is below /tmp or /var/tmp for the installed service, whose unit has
     /// `PrivateTmp`. The service is recognised by its data directory, so that `config check` gives
     /// the same result.
-    fn check_backup_dir(&self) -> Result<(), ConfigError> {
-        let is_private = ["/tmp", "/var/tmp"]
+    fn has_backups_in_private_tmp(&self) -> bool {
+        let is_in_tmp = ["/tmp", "/var/tmp"]
             .iter()
             .any(|tmp| Path::new(self.value("backup_dir")).starts_with(tmp));
-        if !is_private || self.data() != Path::new(INSTALLED_DATA) {
+        is_in_tmp && self.data() == Path::new(INSTALLED_DATA)
+    }
+
+    fn check_backup_dir(&self) -> Result<(), ConfigError> {
+        if !self.has_backups_in_private_tmp() {
             return Ok(());
         }
 
@@ -175,11 +179,9 @@ impl Config {
             .values
             .get("backup_dir")
             .map_or_else(String::new, |(_, source)| source.to_string());
-        let reason = "`backup_dir`: the service has a /tmp and a /var/tmp of its own, which systemd deletes at each stop; \
-                      choose another directory, such as /var/backups/ringfort";
         Err(ConfigError {
             place,
-            reason: reason.to_owned(),
+            reason: format!("`backup_dir`: {}", SharedValueError::PrivateTmp),
         })
     }
 
@@ -235,10 +237,9 @@ impl Config {
             if checked.is_ok() && name == "listen" {
                 checked = check_ports(&value);
             }
-            let checked = checked.map_err(|reason| redact::addresses(&reason));
-            checked.map_err(|reason| ConfigError {
+            checked.map_err(|error| ConfigError {
                 place,
-                reason: format!("`{name}`: {reason}"),
+                reason: format!("`{name}`: {}", error.redacted()),
             })?;
 
             self.values
@@ -292,10 +293,9 @@ impl Config {
                 place: source.to_string(),
                 reason: unknown_key_message(name),
             })?;
-        let checked = (key.check)(&value).map_err(|reason| redact::addresses(&reason));
-        checked.map_err(|reason| ConfigError {
+        (key.check)(&value).map_err(|error| ConfigError {
             place: source.to_string(),
-            reason,
+            reason: error.redacted(),
         })?;
         self.values.insert(key.name, (value, source));
         Ok(())

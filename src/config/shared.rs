@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::keys::KEYS;
-use crate::{Config, Source};
+use crate::{Config, ConfigError, Source};
 use ringfort_base::redact;
 use ringfort_base::{checksum, codec};
 use ringfort_proto::control::difference;
@@ -261,59 +261,77 @@ pub fn describe_change(key: &str, old: &str, new: &str) -> String {
     format!("`{key}` from {} to {}", describe(old), describe(new))
 }
 
+/// Why a value cannot be set for the cluster. It never quotes a secret.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SharedValueError {
+    #[error("has a private key; give certificates only")]
+    PrivatePemKey,
+    #[error("is a private key; give its public one, which `age-keygen -y FILE` prints")]
+    PrivateAgeKey,
+    #[error("must be one line of text")]
+    ControlCharacter,
+    #[error(
+        "a part of this address is hidden; type all of it again, with its password or signature"
+    )]
+    RedactedAddress,
+    #[error("percent-encode the signs of its login, such as %2F for a slash")]
+    UnescapedLogin,
+    #[error("must be a path that begins with /{alternatives}")]
+    RelativePath { alternatives: &'static str },
+    #[error(
+        "the service has a /tmp and a /var/tmp of its own, which systemd deletes at each stop; \
+         choose another directory, such as /var/backups/ringfort"
+    )]
+    PrivateTmp,
+    /// A machine's own configuration would refuse the value too.
+    #[error("{}", .0.reason)]
+    Invalid(#[from] ConfigError),
+}
+
 impl Config {
-    /// Checks a value for a shared key. The error says what is wrong and how to fix it, and never
-    /// quotes a secret.
-    pub fn check_shared(&self, key: &str, value: &str) -> Result<(), String> {
+    /// Checks a value for a shared key.
+    pub fn check_shared(&self, key: &str, value: &str) -> Result<(), SharedValueError> {
         let is_text = key.ends_with("_ca") && is_pem(value);
         if is_text && value.contains("PRIVATE KEY") {
-            return Err("has a private key; give certificates only".to_owned());
+            return Err(SharedValueError::PrivatePemKey);
         }
         if value.contains("AGE-SECRET-KEY-") {
-            return Err(
-                "is a private key; give its public one, which `age-keygen -y FILE` prints"
-                    .to_owned(),
-            );
+            return Err(SharedValueError::PrivateAgeKey);
         }
         if !is_text && value.contains(char::is_control) {
-            return Err("must be one line of text".to_owned());
+            return Err(SharedValueError::ControlCharacter);
         }
 
         if is_password(key) {
             return Ok(());
         }
         if value.contains('…') {
-            return Err(
-                "a part of this address is hidden; type all of it again, with its password or signature".to_owned()
-            );
+            return Err(SharedValueError::RedactedAddress);
         }
         if key == "update_proxy" && has_unescaped_login(value) {
-            return Err(
-                "percent-encode the signs of its login, such as %2F for a slash".to_owned(),
-            );
+            return Err(SharedValueError::UnescapedLogin);
         }
 
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key)
             || key.ends_with("_ca") && !is_text;
         let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
         if is_path && !Path::new(value).is_absolute() && !is_keyword {
-            let other = match key {
+            let alternatives = match key {
                 "backup_dir" => {
                     ", or `backups` for a directory inside each machine's data directory, or `off`"
                 }
                 _ if key.ends_with("_ca") => ", or PEM text",
                 _ => "",
             };
-            return Err(format!("must be a path that begins with /{other}"));
+            return Err(SharedValueError::RelativePath { alternatives });
         }
 
         let mut changed = self.clone();
-        changed
-            .set(key, value.to_owned(), Source::Cluster)
-            .map_err(|error| error.reason)?;
-        changed
-            .check_backup_dir()
-            .map_err(|error| error.reason.replacen("`backup_dir`: ", "", 1))
+        changed.set(key, value.to_owned(), Source::Cluster)?;
+        if changed.has_backups_in_private_tmp() {
+            return Err(SharedValueError::PrivateTmp);
+        }
+        Ok(())
     }
 
     /// Returns a copy with the cluster's settings for the keys that this machine does not set
@@ -423,7 +441,7 @@ mod tests {
             (MAIL_PASSWORD, "s3cret\nmore"),
         ] {
             let why = Config::default().check_shared(key, value).unwrap_err();
-            assert!(!why.contains("s3cret"), "{why}");
+            assert!(!why.to_string().contains("s3cret"), "{why}");
         }
         assert_eq!(
             public("support_url", "https://a/b?sig=s3cret").unwrap(),

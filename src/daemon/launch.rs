@@ -369,9 +369,9 @@ impl Launcher {
                 verdict = &mut probation_result, if !is_probation_over => {
                     is_probation_over = true;
                     drop(beat.take());
-                    if let Err(reason) = verdict {
+                    if let Err(error) = verdict {
                         child.stop().await;
-                        return Ok(self.abandon_release(&reason));
+                        return Ok(self.abandon_release(&error.to_string()));
                     }
                     tracing::info!("the new release has proved itself");
                     self.update_slots(Slots::approve).await;

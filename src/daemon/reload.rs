@@ -11,10 +11,12 @@ use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
 use ringfort_admin::access::certificate;
-use ringfort_admin::access::certificate::{CertificateOptions, Files, ServerCertificate};
+use ringfort_admin::access::certificate::{
+    CertificateError, CertificateOptions, Files, ServerCertificate,
+};
 use ringfort_base::time::WallTime;
 use ringfort_cli::place::RunArguments;
-use ringfort_config::Config;
+use ringfort_config::{Config, ConfigError};
 use ringfort_http::tls::Tls;
 use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
@@ -27,6 +29,17 @@ const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Changes the log filter.
 pub type SetLogFilter = Box<dyn Fn(&str) + Send + Sync>;
+
+/// Why a configuration or its certificate cannot be applied. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Certificate(#[from] CertificateError),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
 
 /// The sole owner of the active configuration, and of the TLS certificate and log filter that
 /// follow it.
@@ -44,13 +57,13 @@ pub struct Reloader {
 }
 
 impl Reloader {
-    /// Checks or issues the certificate, if HTTPS is used. An error means that nothing was changed.
+    /// Checks or issues the certificate, if HTTPS is used.
     pub fn start(
         arguments: &RunArguments,
         config: &Config,
         node: &Node,
         set_log: SetLogFilter,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ApplyError> {
         let mut reloader = Self {
             arguments: arguments.clone(),
             in_force: config.clone(),
@@ -64,13 +77,10 @@ impl Reloader {
 
         if let Some(server_cert) = reloader
             .certificate_for(config)
-            .or_else(|reason| reloader.fallback_certificate(reason))?
+            .or_else(|error| reloader.fallback_certificate(&error).map(Some).ok_or(error))?
         {
             reloader.chain.clone_from(&server_cert.certified.cert);
-            reloader.tls = Some(
-                Tls::new(server_cert.certified, config.tls_record_bytes())
-                    .map_err(|error| error.to_string())?,
-            );
+            reloader.tls = Some(Tls::new(server_cert.certified, config.tls_record_bytes())?);
             reloader.certificate = Some(server_cert.view);
         }
 
@@ -111,11 +121,13 @@ impl Reloader {
                 },
                 request = requests.recv() => match request {
                     // The requester may be gone.
-                    Some((scope, reply)) => { let _gone = reply.send(self.handle_request(scope)); }
+                    Some((scope, reply)) => {
+                        let _gone = reply.send(self.handle_request(scope).map_err(|error| error.to_string()));
+                    }
                     None => return,
                 },
                 _ = ticker.tick() => {
-                    let error = self.renew_certificate().err();
+                    let error = self.renew_certificate().err().map(|error| error.to_string());
                     if let Some(reason) = &error && error != last_error {
                         tracing::error!("the server certificate is not renewed: {reason}");
                         self.publish_error(format!("the server certificate is not renewed: {reason}"));
@@ -131,7 +143,7 @@ impl Reloader {
         }
     }
 
-    fn handle_request(&mut self, scope: Reload) -> Result<Reloaded, String> {
+    fn handle_request(&mut self, scope: Reload) -> Result<Reloaded, ApplyError> {
         match scope {
             Reload::All => return self.reload(),
             Reload::Certificate => {
@@ -141,18 +153,18 @@ impl Reloader {
                     .configuration
                     .change_machine(|machine| machine.certificate.clone_from(&self.certificate));
             }
-            Reload::Check => block_in_place(|| {
-                let read = self.arguments.read().map_err(|error| error.to_string())?;
-                // Ignore the validity period, because a starting node ignores it too.
-                let files = customer_cert_files(&read)?;
-                files
-                    .map(|files| certificate::load_customer_ignoring_dates(&files))
-                    .transpose()
-                    .map(drop)
-                    .map_err(|error| error.to_string())
-            })?,
+            Reload::Check => block_in_place(|| self.check())?,
         }
         Ok(Reloaded::default())
+    }
+
+    /// Checks that a node would start with the configuration on disk.
+    fn check(&self) -> Result<(), ApplyError> {
+        if let Some(files) = customer_cert_files(&self.arguments.read()?)? {
+            // Ignore the validity period, because a starting node ignores it too.
+            certificate::load_customer_ignoring_dates(&files)?;
+        }
+        Ok(())
     }
 
     fn publish_error(&self, reason: String) {
@@ -162,22 +174,22 @@ impl Reloader {
     }
 
     /// Reloads everything. May block on the disk.
-    fn reload(&mut self) -> Result<Reloaded, String> {
+    fn reload(&mut self) -> Result<Reloaded, ApplyError> {
         let done = block_in_place(|| self.try_reload());
         match &done {
             Ok(done) => tracing::info!(?done, "the configuration was read anew"),
-            Err(reason) => {
+            Err(error) => {
                 tracing::error!(
-                    "the configuration was not taken: {reason}; what ran before runs on"
+                    "the configuration was not taken: {error}; what ran before runs on"
                 );
-                self.publish_error(reason.clone());
+                self.publish_error(error.to_string());
             }
         }
         done
     }
 
-    fn try_reload(&mut self) -> Result<Reloaded, String> {
-        let read = self.arguments.read().map_err(|error| error.to_string())?;
+    fn try_reload(&mut self) -> Result<Reloaded, ApplyError> {
+        let read = self.arguments.read()?;
         let next = self.in_force.with_live_values_of(&read);
         let server_cert = self.certificate_for(&next)?;
         let certificate_changed = self.install_certificate(server_cert)?;
@@ -203,7 +215,7 @@ impl Reloader {
 
     /// Renews a certificate that the node issued itself, if needed. The customer's certificate is
     /// read again only on request.
-    fn renew_certificate(&mut self) -> Result<(), String> {
+    fn renew_certificate(&mut self) -> Result<(), ApplyError> {
         if self
             .certificate
             .as_ref()
@@ -220,7 +232,7 @@ impl Reloader {
 
     /// The validated certificate for `config`. Configured files are checked even if no listener
     /// uses HTTPS.
-    fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, String> {
+    fn certificate_for(&self, config: &Config) -> Result<Option<ServerCertificate>, ApplyError> {
         let shared = config
             .with_cluster(&self.node.control.state().sections.settings)
             .list("cluster_names");
@@ -237,11 +249,7 @@ impl Reloader {
             return Ok(None);
         }
 
-        let server_cert = self
-            .node
-            .certificates
-            .choose(&options)
-            .map_err(|error| error.to_string())?;
+        let server_cert = self.node.certificates.choose(&options)?;
         Ok(uses_tls.then_some(server_cert))
     }
 
@@ -261,32 +269,25 @@ impl Reloader {
     /// The certificate to start with if the configured one fails. A full disk or a lost CA key must
     /// not stop a node that has a valid certificate, and neither must an expired customer
     /// certificate.
-    fn fallback_certificate(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
-        if let Some(files) =
-            customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())?
-        {
-            let server_cert = certificate::load_customer_ignoring_dates(&files)
-                .map_err(|_unusable| reason.clone())?;
-            tracing::error!("{reason}; devices that check it do not connect");
-            return Ok(Some(server_cert));
+    fn fallback_certificate(&self, error: &ApplyError) -> Option<ServerCertificate> {
+        if let Some(files) = customer_cert_files(&self.in_force).ok()? {
+            let server_cert = certificate::load_customer_ignoring_dates(&files).ok()?;
+            tracing::error!("{error}; devices that check it do not connect");
+            return Some(server_cert);
         }
 
-        let server_cert = self
-            .node
-            .certificates
-            .last_issued()
-            .ok_or_else(|| reason.clone())?;
+        let server_cert = self.node.certificates.last_issued()?;
         tracing::error!(
-            "the server certificate is not renewed: {reason}; the one of before is shown"
+            "the server certificate is not renewed: {error}; the one of before is shown"
         );
-        Ok(Some(server_cert))
+        Some(server_cert)
     }
 
     /// Serves the certificate. Returns whether it changed.
     fn install_certificate(
         &mut self,
         server_cert: Option<ServerCertificate>,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ApplyError> {
         let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else {
             return Ok(false);
         };
@@ -296,8 +297,7 @@ impl Reloader {
         }
 
         let chain = server_cert.certified.cert.clone();
-        tls.show(server_cert.certified)
-            .map_err(|error| error.to_string())?;
+        tls.show(server_cert.certified)?;
         self.chain = chain;
         self.certificate = Some(server_cert.view);
         Ok(true)
@@ -334,8 +334,8 @@ impl Reloader {
 
 /// The files of the customer's certificate: those named in the configuration file, or else the
 /// uploaded ones.
-fn customer_cert_files(config: &Config) -> Result<Option<Files>, String> {
-    let files = config.tls_files().map_err(|error| error.to_string())?;
+fn customer_cert_files(config: &Config) -> Result<Option<Files>, ConfigError> {
+    let files = config.tls_files()?;
     Ok(files
         .map(|(certificate, key)| Files { certificate, key })
         .or_else(|| certificate::uploaded::files(&config.data())))

@@ -33,7 +33,9 @@ pub fn requested(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>,
     let out_of_range =
         |reason: &str| Problem::unprocessable("out_of_range", format!("wait: {reason}"));
     let wait_ms = match query.text("wait")? {
-        Some(text) => units::parse_duration_ms(text).map_err(|reason| out_of_range(&reason))?,
+        Some(text) => {
+            units::parse_duration_ms(text).map_err(|error| out_of_range(&error.to_string()))?
+        }
         None => preferred_s(headers)
             .unwrap_or(0)
             .saturating_mul(1000)

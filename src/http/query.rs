@@ -146,7 +146,7 @@ fn decode(value: &str) -> Result<Vec<u8>, Problem> {
 pub fn duration_ms(name: &str, text: Option<&str>) -> Result<Option<u64>, Problem> {
     text.map(units::parse_duration_ms)
         .transpose()
-        .map_err(|reason| out_of_range(name, &reason))
+        .map_err(|error| out_of_range(name, &error.to_string()))
 }
 
 /// Parses a time to live. Fails with a 422 if it is invalid, zero, or longer than ten years.
@@ -157,6 +157,6 @@ pub fn ttl_ms(name: &'static str, text: &str) -> Result<u64, Problem> {
             name,
             &format!("`{text}` is not between 1ms and 3660d"),
         )),
-        Err(reason) => Err(out_of_range(name, &reason)),
+        Err(error) => Err(out_of_range(name, &error.to_string())),
     }
 }

@@ -35,7 +35,7 @@ use crate::draining_body::DrainingBody;
 use crate::lingering_close::Lingering;
 use crate::peer::Peer;
 use crate::served::Served;
-use crate::tls::Tls;
+use crate::tls::{HandshakeError, Tls};
 use crate::{handover, quick};
 use ringfort_base::limits::{
     ANSWER_TIMEOUT, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT,
@@ -454,8 +454,8 @@ impl Server {
         };
         match stream {
             Ok(stream) => Box::pin(self.serve_connection(stream, Peer::Tls(address), slot)).await,
-            Err(Some(reason)) => self.record_rejection("tls_handshake", &reason, address.ip()),
-            Err(None) => {}
+            Err(HandshakeError::Aborted) => {}
+            Err(error) => self.record_rejection("tls_handshake", &error.to_string(), address.ip()),
         }
     }
 

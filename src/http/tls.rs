@@ -1,6 +1,7 @@
 //! TLS handshakes, with a deadline and a replaceable certificate. A new certificate applies from
 //! the next handshake on, and open connections continue.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,18 @@ pub const STRICT_TRANSPORT: HeaderValue = HeaderValue::from_static("max-age=3153
 /// redirect would only hide that.
 const PLAIN_HTTP_MESSAGE: &str = "This port speaks HTTPS: ask again with https:// in front. Nothing was done. \
     If a token was sent along, it was readable on the way: make a new one.\n";
+
+/// Why a handshake did not complete.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum HandshakeError {
+    /// The client disconnected or was too slow, or the node is stopping.
+    #[error("the handshake was aborted")]
+    Aborted,
+    #[error("it does not speak TLS: http:// was asked where https:// is served")]
+    PlainHttp,
+    #[error(transparent)]
+    Tls(io::Error),
+}
 
 /// The configuration that all TLS listeners share, with the current certificate.
 #[derive(Clone)]
@@ -86,18 +99,17 @@ impl Tls {
         Ok(())
     }
 
-    /// Runs the handshake. The error has no reason if the client disconnects or is too slow, or if
-    /// the node is stopping.
+    /// Runs the handshake, until its deadline or until the node stops.
     pub(super) async fn handshake(
         &self,
         stream: TcpStream,
         connection: Arc<OpenConnection>,
         mut stop: watch::Receiver<bool>,
-    ) -> Result<TlsStream<TcpStream>, Option<String>> {
+    ) -> Result<TlsStream<TcpStream>, HandshakeError> {
         let stopped = stop.clone();
         tokio::select! {
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept(stream, connection, stopped)) => done.unwrap_or(Err(None)),
-            _ = stop.wait_for(|stop| *stop) => Err(None),
+            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept(stream, connection, stopped)) => done.unwrap_or(Err(HandshakeError::Aborted)),
+            _ = stop.wait_for(|stop| *stop) => Err(HandshakeError::Aborted),
         }
     }
 
@@ -106,16 +118,14 @@ impl Tls {
         stream: TcpStream,
         connection: Arc<OpenConnection>,
         stop: watch::Receiver<bool>,
-    ) -> Result<TlsStream<TcpStream>, Option<String>> {
+    ) -> Result<TlsStream<TcpStream>, HandshakeError> {
         let mut first = [0];
         if stream.peek(&mut first).await.unwrap_or(0) == 0 {
-            return Err(None);
+            return Err(HandshakeError::Aborted);
         }
         if first != [HANDSHAKE_RECORD] {
             refuse_plain(stream, connection, stop).await;
-            return Err(Some(
-                "it does not speak TLS: http:// was asked where https:// is served".to_owned(),
-            ));
+            return Err(HandshakeError::PlainHttp);
         }
 
         let result = async {
@@ -134,7 +144,11 @@ impl Tls {
             let is_tls_error = error
                 .get_ref()
                 .is_some_and(|inner| inner.is::<rustls::Error>());
-            is_tls_error.then(|| error.to_string())
+            if is_tls_error {
+                HandshakeError::Tls(error)
+            } else {
+                HandshakeError::Aborted
+            }
         })
     }
 }

@@ -1,11 +1,12 @@
 //! `ringfort bundle summary FILE`: extracts a site's summary from a bundle or a mail's attachment,
 //! for the hub.
 
-use std::io::{Cursor, Read};
+use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use zip::ZipArchive;
+use zip::result::ZipError;
 
 use super::{read_plain, sort_parts};
 use crate::output::{self, Done, Failure};
@@ -18,7 +19,8 @@ const SUMMARY_FILE: &str = "summary.json";
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
 pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
-    let paths = sort_parts(paths).map_err(|reason| Failure::new(Exit::BadData, reason))?;
+    let paths =
+        sort_parts(paths).map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
     let Some(first) = paths.first() else {
         return Ok(());
     };
@@ -32,7 +34,7 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
         read_plain(&paths, key, bad_data)?
     };
     if bytes.starts_with(b"PK") {
-        bytes = extract(bytes).map_err(bad_data)?;
+        bytes = extract(bytes).map_err(|error| bad_data(error.to_string()))?;
     }
 
     // The summary stays an untyped value, which keeps the fields of a newer release.
@@ -47,17 +49,25 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
     Ok(())
 }
 
-fn extract(bundle: Vec<u8>) -> Result<Vec<u8>, String> {
-    let mut zip = ZipArchive::new(Cursor::new(bundle))
-        .map_err(|error| format!("this is no whole bundle ({error})"))?;
-    let entry = zip.by_name(SUMMARY_FILE).map_err(|_missing| {
-        format!("it has no {SUMMARY_FILE}; releases before 0.5.0 wrote none")
-    })?;
+/// Why the summary cannot be read from a bundle.
+#[derive(Debug, thiserror::Error)]
+enum ExtractError {
+    #[error("this is no whole bundle ({0})")]
+    Archive(#[source] ZipError),
+    #[error("it has no {SUMMARY_FILE}; releases before 0.5.0 wrote none")]
+    NoSummary(#[source] ZipError),
+    #[error("{SUMMARY_FILE}: {0}")]
+    Read(#[source] io::Error),
+}
+
+fn extract(bundle: Vec<u8>) -> Result<Vec<u8>, ExtractError> {
+    let mut zip = ZipArchive::new(Cursor::new(bundle)).map_err(ExtractError::Archive)?;
+    let entry = zip.by_name(SUMMARY_FILE).map_err(ExtractError::NoSummary)?;
 
     let mut bytes = Vec::new();
     entry
         .take(FILE_BYTES_MAX as u64)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("{SUMMARY_FILE}: {error}"))?;
+        .map_err(ExtractError::Read)?;
     Ok(bytes)
 }

@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use crate::client::escape;
+use crate::output::Failure;
 use crate::transfer::ImportArguments;
+use ringfort_base::exit::Exit;
 use ringfort_transfer::import::ImportReport;
 
 /// Announces the start of new nodes, of existing nodes, or of both.
@@ -43,7 +45,7 @@ pub(super) fn fault_tolerance_message(nodes: usize, tolerated_failures: u64) -> 
 pub(super) fn import_summary(
     import: &ImportArguments,
     report: &ImportReport,
-) -> Result<String, String> {
+) -> Result<String, Failure> {
     let ImportReport {
         stored,
         unchanged,
@@ -75,7 +77,7 @@ pub(super) fn import_summary(
     ));
 
     if stored + unchanged == 0 {
-        Err(text)
+        Err(Failure::new(Exit::BadData, text))
     } else {
         Ok(text)
     }

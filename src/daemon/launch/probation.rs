@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use serde_json::Value;
 
 use ringfort_base::exit::Exit;
@@ -34,18 +34,65 @@ const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
 /// it.
 const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 
-/// Monitors a release that has just been started, and returns the reason if it fails. Passes at
-/// once without a `trial`.
-pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
+/// Why a release fails its probation.
+#[derive(Debug, thiserror::Error)]
+pub enum ProbationError {
+    #[error("it was not ready {} s after its start: {source}", .timeout.as_secs())]
+    NeverReady { timeout: Duration, source: Failure },
+    #[error("it is not ready any more: {0}")]
+    NoLongerReady(#[source] Failure),
+    #[error(transparent)]
+    Request(#[from] Failure),
+    #[error("{path} responds with invalid JSON: {source}")]
+    InvalidJson {
+        path: String,
+        source: serde_json::Error,
+    },
+    #[error("its status names no worker")]
+    NoWorker,
+    #[error("reading a key takes too long")]
+    ReadTimedOut,
+    #[error("reading a key fails: {status}")]
+    ReadFailed { status: StatusCode },
+    #[error("its worker failed and was started again; `ringfort crashes` has the report")]
+    WorkerRestarted,
+    #[error(
+        "it took {mib} MiB of memory within a moment; the release before it used {previous_mib}"
+    )]
+    TooMuchMemory { mib: u64, previous_mib: u64 },
+    #[error("it answered {errors} of {requests} requests with an error")]
+    TooManyErrors { errors: u64, requests: u64 },
+}
+
+impl ProbationError {
+    /// Whether the error fails the probation only if it persists.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::NoLongerReady(_)
+            | Self::Request(_)
+            | Self::InvalidJson { .. }
+            | Self::NoWorker
+            | Self::ReadTimedOut
+            | Self::ReadFailed { .. } => true,
+            Self::NeverReady { .. }
+            | Self::WorkerRestarted
+            | Self::TooMuchMemory { .. }
+            | Self::TooManyErrors { .. } => false,
+        }
+    }
+}
+
+/// Monitors a release that has just been started. Passes at once without a `trial`.
+pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), ProbationError> {
     let Some(trial) = trial else { return Ok(()) };
     let (length, start_timeout) = durations();
     let begun = time::mono();
-    while let Err(reason) = check_ready(client).await {
+    while let Err(source) = check_ready(client).await {
         if begun.elapsed() > start_timeout {
-            return Err(format!(
-                "it was not ready {} s after its start: {reason}",
-                start_timeout.as_secs()
-            ));
+            return Err(ProbationError::NeverReady {
+                timeout: start_timeout,
+                source,
+            });
         }
         tokio::time::sleep(TICK / 4).await;
     }
@@ -53,7 +100,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let worker = worker_pid(client).await?;
     // Take a baseline, so that requests which were refused before the release was ready do not
     // count.
-    let before = request_counts(&get_text(client, "/metrics").await?);
+    let before = request_counts(&get(client, "/metrics").await?);
 
     let until = time::mono() + length;
     let mut not_ready = 0;
@@ -61,8 +108,10 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
         tokio::time::sleep(TICK.min(until.saturating_duration_since(time::mono()))).await;
         match check_health(client, worker, trial, before).await {
             Ok(()) => not_ready = 0,
-            Err(CheckError::Transient(_)) if not_ready < TRANSIENT_FAILURES_MAX => not_ready += 1,
-            Err(CheckError::Transient(reason) | CheckError::Fatal(reason)) => return Err(reason),
+            Err(error) if error.is_transient() && not_ready < TRANSIENT_FAILURES_MAX => {
+                not_ready += 1;
+            }
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -84,55 +133,35 @@ fn durations() -> (Duration, Duration) {
     )
 }
 
-enum CheckError {
-    /// Fails the probation only if it persists.
-    Transient(String),
-    Fatal(String),
-}
-
 async fn check_health(
     client: &Client,
     worker: u32,
     trial: &Trial,
     before: (u64, u64),
-) -> Result<(), CheckError> {
+) -> Result<(), ProbationError> {
     check_ready(client)
         .await
-        .map_err(|reason| CheckError::Transient(format!("it is not ready any more: {reason}")))?;
-    let current_worker = worker_pid(client).await.map_err(CheckError::Transient)?;
-    if current_worker != worker {
-        return Err(CheckError::Fatal(
-            "its worker failed and was started again; `ringfort crashes` has the report".to_owned(),
-        ));
+        .map_err(ProbationError::NoLongerReady)?;
+    if worker_pid(client).await? != worker {
+        return Err(ProbationError::WorkerRestarted);
     }
 
     let memory = procfs::memory(worker, None).resident.unwrap_or_default();
     if memory > 2 * trial.memory + MEMORY_MARGIN_BYTES {
-        let mib = memory >> 20;
-        let before = trial.memory >> 20;
-        return Err(CheckError::Fatal(format!(
-            "it took {mib} MiB of memory within a moment; the release before it used {before}"
-        )));
+        return Err(ProbationError::TooMuchMemory {
+            mib: memory >> 20,
+            previous_mib: trial.memory >> 20,
+        });
     }
 
-    let (all, errors) = request_counts(
-        &get_text(client, "/metrics")
-            .await
-            .map_err(CheckError::Transient)?,
-    );
-    let all = all.saturating_sub(before.0);
+    let (requests, errors) = request_counts(&get(client, "/metrics").await?);
+    let requests = requests.saturating_sub(before.0);
     let errors = errors.saturating_sub(before.1);
-    if errors >= ERRORS_MIN && errors * REQUESTS_PER_ERROR > all {
-        return Err(CheckError::Fatal(format!(
-            "it answered {errors} of {all} requests with an error"
-        )));
+    if errors >= ERRORS_MIN && errors * REQUESTS_PER_ERROR > requests {
+        return Err(ProbationError::TooManyErrors { errors, requests });
     }
 
-    read_first_key(client).await.map_err(CheckError::Transient)
-}
-
-async fn get_text(client: &Client, path: &str) -> Result<String, String> {
-    get(client, path).await.map_err(|failure| failure.message)
+    read_first_key(client).await
 }
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
@@ -153,30 +182,32 @@ async fn get(client: &Client, path: &str) -> Result<String, Failure> {
     response.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-async fn get_json(client: &Client, path: &str) -> Result<Value, String> {
-    serde_json::from_str(&get_text(client, path).await?)
-        .map_err(|error| format!("{path} responds with invalid JSON: {error}"))
+async fn get_json(client: &Client, path: &str) -> Result<Value, ProbationError> {
+    serde_json::from_str(&get(client, path).await?).map_err(|source| ProbationError::InvalidJson {
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// A node that an operator has drained counts as ready.
-async fn check_ready(client: &Client) -> Result<(), String> {
+async fn check_ready(client: &Client) -> Result<(), Failure> {
     match get(client, "/readyz").await {
-        Err(failure) if !failure.has_code("draining") => Err(failure.message),
+        Err(failure) if !failure.has_code("draining") => Err(failure),
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-async fn worker_pid(client: &Client) -> Result<u32, String> {
+async fn worker_pid(client: &Client) -> Result<u32, ProbationError> {
     let status = get_json(client, "/v1/status").await?;
     let pid = status
         .get("worker_pid")
         .and_then(Value::as_u64)
         .and_then(|pid| u32::try_from(pid).ok());
-    pid.ok_or_else(|| "its status names no worker".to_owned())
+    pid.ok_or(ProbationError::NoWorker)
 }
 
 /// Reads the first key of the first bucket that holds values, if there is one.
-async fn read_first_key(client: &Client) -> Result<(), String> {
+async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
     let text = |document: &Value, at: &str| {
         document
             .pointer(at)
@@ -205,10 +236,10 @@ async fn read_first_key(client: &Client) -> Result<(), String> {
     let request = client.send(Method::GET, &path, &[], ringfort_net::client::full_body(""));
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request)
         .await
-        .map_err(|_late| "reading a key takes too long")?;
-    let status = response.map_err(|failure| failure.message)?.head.status;
+        .map_err(|_late| ProbationError::ReadTimedOut)?;
+    let status = response?.head.status;
     if status.is_server_error() {
-        Err(format!("reading a key fails: {status}"))
+        Err(ProbationError::ReadFailed { status })
     } else {
         Ok(())
     }

@@ -24,6 +24,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) type OpenSockets = Arc<Mutex<Vec<Arc<TcpListener>>>>;
 
+/// The web port cannot be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("it cannot listen on port {port}: {source}{}", advice(.source))]
+struct WebPortError {
+    port: u16,
+    source: io::Error,
+}
+
 pub(super) struct WebPort {
     node: Node,
     server: Server,
@@ -116,10 +124,10 @@ impl WebPort {
                 bound: bound.unwrap_or_default(),
                 problem: None,
             },
-            Err(problem) => WebListeners {
+            Err(error) => WebListeners {
                 port,
                 bound: Vec::new(),
-                problem: Some(problem),
+                problem: Some(error.to_string()),
             },
         };
         self.node.addresses.web.send_replace(state);
@@ -130,18 +138,16 @@ impl WebPort {
         &mut self,
         port: u16,
         mut inherited: Vec<std::net::TcpListener>,
-    ) -> Result<Vec<WebListener>, String> {
+    ) -> Result<Vec<WebListener>, WebPortError> {
+        let failed = |source| WebPortError { port, source };
         let mut bound = Vec::new();
         let mut sockets = Vec::new();
         for (console, tls) in &self.consoles {
             let mut address = *console;
             address.set_port(port);
 
-            let socket = inherit_or_bind(address, &mut inherited)
-                .map_err(|error| describe_bind_error(port, &error))?;
-            let address = socket
-                .local_addr()
-                .map_err(|error| describe_bind_error(port, &error))?;
+            let socket = inherit_or_bind(address, &mut inherited).map_err(failed)?;
+            let address = socket.local_addr().map_err(failed)?;
             bound.push(WebListener {
                 listen: Listen {
                     address,
@@ -184,12 +190,10 @@ fn covers(wide: IpAddr, other: IpAddr) -> bool {
     wide == other || (wide.is_unspecified() && (wide.is_ipv6() || other.is_ipv4()))
 }
 
-fn describe_bind_error(port: u16, error: &io::Error) -> String {
-    let is_privileged = error.kind() == io::ErrorKind::PermissionDenied;
-    let advice = if is_privileged {
+fn advice(error: &io::Error) -> &'static str {
+    if error.kind() == io::ErrorKind::PermissionDenied {
         "; below 1024, the service needs CAP_NET_BIND_SERVICE"
     } else {
         ""
-    };
-    format!("it cannot listen on port {port}: {error}{advice}")
+    }
 }

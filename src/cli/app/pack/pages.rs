@@ -1,7 +1,7 @@
 //! Reads the directory of the app's pages into entries of its package.
 
-use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use zipsign_api::SigningKey;
 
@@ -14,49 +14,77 @@ const DEPTH_MAX: usize = 16;
 /// A file above this size, which is half of a package's limit, gets a warning.
 const LARGE_FILE_BYTES: usize = 4 << 20;
 
+/// Why the pages cannot be packed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PagesError {
+    #[error("{web_dir}: {source}; build the pages first")]
+    Missing { web_dir: String, source: io::Error },
+    #[error("{web_dir} has no files; build the pages first")]
+    Empty { web_dir: String },
+    #[error(transparent)]
+    AppDir(io::Error),
+    #[error("this would serve the app's code and keys; give the pages a directory of their own")]
+    ContainsApp,
+    #[error("{path}: {source}")]
+    Io { path: PathBuf, source: io::Error },
+    #[error("{path} is nested more than {DEPTH_MAX} deep")]
+    TooDeep { path: PathBuf },
+    #[error("the name of {path} is not UTF-8")]
+    NameNotUtf8 { path: PathBuf },
+    #[error("{path} is not a regular file")]
+    NotRegular { path: PathBuf },
+    #[error("{url_path} cannot be served, because /app/ and {RESERVED_PREFIX} are taken; move it")]
+    ReservedPath { url_path: String },
+    #[error("{TOO_LARGE_MESSAGE}; {path} exceeds that")]
+    TooLarge { path: PathBuf },
+    #[error("{path} has a private key, which browsers could download; move it")]
+    PrivateKey { path: PathBuf },
+}
+
 #[derive(Default)]
 struct PageCollector {
     entries: Entries,
     bytes: u64,
 }
 
-pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, String> {
+pub(super) fn read(app_dir: &Path, web_dir: &str) -> Result<Entries, PagesError> {
     let dir = app_dir.join(web_dir).canonicalize();
-    let dir = dir.map_err(|error| format!("{web_dir}: {error}; build the pages first"))?;
+    let dir = dir.map_err(|source| PagesError::Missing {
+        web_dir: web_dir.into(),
+        source,
+    })?;
     if app_dir
         .canonicalize()
-        .map_err(|error| error.to_string())?
+        .map_err(PagesError::AppDir)?
         .starts_with(&dir)
     {
-        return Err(
-            "this would serve the app's code and keys; give the pages a directory of their own"
-                .to_owned(),
-        );
+        return Err(PagesError::ContainsApp);
     }
 
     let mut collector = PageCollector::default();
     collector.add_directory(&dir, "")?;
     if collector.entries.is_empty() {
-        return Err(format!("{web_dir} has no files; build the pages first"));
+        return Err(PagesError::Empty {
+            web_dir: web_dir.into(),
+        });
     }
     Ok(collector.entries)
 }
 
 impl PageCollector {
-    fn add_directory(&mut self, dir: &Path, url_path: &str) -> Result<(), String> {
+    fn add_directory(&mut self, dir: &Path, url_path: &str) -> Result<(), PagesError> {
         if url_path.matches('/').count() > DEPTH_MAX {
-            return Err(format!(
-                "{} is nested more than {DEPTH_MAX} deep",
-                dir.display()
-            ));
+            return Err(PagesError::TooDeep { path: dir.into() });
         }
 
-        let failed = |error| format!("{}: {error}", dir.display());
+        let failed = |source| PagesError::Io {
+            path: dir.into(),
+            source,
+        };
         for entry in fs::read_dir(dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
             let name = path.file_name().and_then(|name| name.to_str());
-            let name =
-                name.ok_or_else(|| format!("the name of {} is not UTF-8", path.display()))?;
+            let name = name.ok_or_else(|| PagesError::NameNotUtf8 { path: path.clone() })?;
 
             // Files such as .env and .git must not reach a browser.
             if !name.starts_with('.') || name == ".well-known" {
@@ -66,28 +94,28 @@ impl PageCollector {
         Ok(())
     }
 
-    fn add(&mut self, path: &Path, url_path: &str) -> Result<(), String> {
-        let failed = |error| format!("{}: {error}", path.display());
+    fn add(&mut self, path: &Path, url_path: &str) -> Result<(), PagesError> {
+        let failed = |source| PagesError::Io {
+            path: path.into(),
+            source,
+        };
         let metadata = path.metadata().map_err(failed)?;
         if metadata.is_dir() {
             return self.add_directory(path, url_path);
         }
 
         if !metadata.is_file() {
-            return Err(format!("{} is not a regular file", path.display()));
+            return Err(PagesError::NotRegular { path: path.into() });
         }
         if is_handler_path(url_path) || url_path.starts_with(RESERVED_PREFIX) {
-            return Err(format!(
-                "{url_path} cannot be served, because /app/ and {RESERVED_PREFIX} are taken; move it"
-            ));
+            return Err(PagesError::ReservedPath {
+                url_path: url_path.into(),
+            });
         }
 
         self.bytes += metadata.len();
         if self.bytes > UNPACKED_BYTES_MAX as u64 {
-            return Err(format!(
-                "{TOO_LARGE_MESSAGE}; {} exceeds that",
-                path.display()
-            ));
+            return Err(PagesError::TooLarge { path: path.into() });
         }
 
         let content = fs::read(path).map_err(failed)?;
@@ -97,10 +125,7 @@ impl PageCollector {
                 .any(|kind| extension.eq_ignore_ascii_case(kind))
         });
         if is_key_store || is_private_key(&content) {
-            return Err(format!(
-                "{} has a private key, which browsers could download; move it",
-                path.display()
-            ));
+            return Err(PagesError::PrivateKey { path: path.into() });
         }
 
         self.entries
