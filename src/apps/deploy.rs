@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
 use crate::manifest::web::{opened_path, paths_opened_to_devices};
-use crate::manifest::{Manifest, ObjectClass};
+use crate::manifest::{Manifest, ManifestError, ObjectClass};
 use crate::package::{Package, TrustPolicy};
 use crate::setup::{self, Setup, SetupStep};
 use crate::unsuitable_error;
@@ -565,7 +565,11 @@ impl Deployments {
 
     /// Checks that the command uses only the URLs and paths that the machine owner allows. This
     /// applies even to signed packages.
-    fn check_allowed_targets(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
+    fn check_allowed_targets(
+        &self,
+        manifest: &Manifest,
+        command: &Command,
+    ) -> Result<(), ManifestError> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
             let allowed = url
                 .as_ref()

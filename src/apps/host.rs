@@ -441,11 +441,8 @@ impl Host {
 
         let started = async {
             let (version, calls) = self.start(active.package).await?;
-            let pages = self
-                .load_pages(&version.package, app)
-                .await
-                .map_err(without_outcome)?;
-            Ok::<_, String>((version, calls, pages))
+            let pages = self.load_pages(&version.package, app).await?;
+            Ok::<_, StartError>((version, calls, pages))
         }
         .await;
 
@@ -466,7 +463,8 @@ impl Host {
                     ..RunningApp::default()
                 };
             }
-            Err(why) => {
+            Err(error) => {
+                let why = error.to_string();
                 if current
                     .problem
                     .as_ref()
@@ -487,18 +485,15 @@ impl Host {
         self.packages.prune_cache().await;
     }
 
-    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<CallSenders>), String> {
+    async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<CallSenders>), StartError> {
         let version = Version::new(
-            self.packages
-                .open_stored(id)
-                .await
-                .map_err(without_outcome)?,
+            self.packages.open_stored(id).await?,
             Arc::clone(&self.shared),
         );
         let calls = version
             .start()
             .await
-            .map_err(|failure| load_error_message(&failure, &version.package))?;
+            .map_err(|failure| LoadError::new(&failure, &version.package))?;
         Ok((version, Arc::new(calls)))
     }
 
@@ -703,7 +698,7 @@ async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>
 }
 
 /// Checks that the code loads, in a temporary engine process. This works without a running node.
-pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
+pub async fn try_loading(package: &Arc<Package>) -> Result<(), LoadError> {
     if package.source.is_none() {
         return Ok(());
     }
@@ -714,29 +709,47 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     )
     .await;
     started
-        .map_err(|failure| load_error_message(&failure, package))?
+        .map_err(|failure| LoadError::new(&failure, package))?
         .drain()
         .await;
     Ok(())
 }
 
-/// The error message for code that fails to load. The code has not seen a request yet, so the
-/// message needs no redaction.
-pub(crate) fn load_error_message(failure: &Failure, package: &Package) -> String {
-    let text = failure.full_text(package);
-    let advice = if text.contains("could not load module 'node:") {
-        "; Ringfort lacks Node's modules, so use a Web API or a package for browsers"
-    } else if text.contains("could not load module") {
-        "; a package holds one module, so bundle it: `npm install --save-dev esbuild`"
-    } else {
-        ""
-    };
-    format!(
-        "the app does not load: {}{advice}",
-        text.lines()
-            .take(3)
-            .map(str::trim)
-            .collect::<Vec<_>>()
-            .join(", ")
-    )
+/// Why the app's code does not load. `summary` is the beginning of what the engine has reported.
+/// The code has not seen a request yet, so it needs no redaction.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LoadError {
+    #[error(
+        "the app does not load: {summary}; Ringfort lacks Node's modules, so use a Web API or a package for browsers"
+    )]
+    NodeModule { summary: String },
+    #[error(
+        "the app does not load: {summary}; a package holds one module, so bundle it: `npm install --save-dev esbuild`"
+    )]
+    NotBundled { summary: String },
+    #[error("the app does not load: {summary}")]
+    Failed { summary: String },
+}
+
+impl LoadError {
+    pub(crate) fn new(failure: &Failure, package: &Package) -> Self {
+        let text = failure.full_text(package);
+        let summary = Vec::from_iter(text.lines().take(3).map(str::trim)).join(", ");
+        if text.contains("could not load module 'node:") {
+            Self::NodeModule { summary }
+        } else if text.contains("could not load module") {
+            Self::NotBundled { summary }
+        } else {
+            Self::Failed { summary }
+        }
+    }
+}
+
+/// Why a stored package cannot be started on this node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartError {
+    #[error("{}", without_outcome(.0))]
+    Package(#[from] NodeError),
+    #[error(transparent)]
+    Load(#[from] LoadError),
 }

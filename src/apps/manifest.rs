@@ -1,18 +1,20 @@
 //! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors
 //! name their line.
 
+mod error;
 pub mod web;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::io::Read;
 
-use ringfort_base::{message, size, units};
+use ringfort_base::{size, units};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
 use toml_edit::{Document, Item};
 
+pub(crate) use self::error::Violation;
+pub use self::error::{BoxError, ManifestError, TextError};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::ALARMS_INDEX;
@@ -165,21 +167,21 @@ pub(crate) struct SiteValue {
 }
 
 /// Decodes a text file in the encodings that editors use, and normalizes its line endings to LF.
-pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, String> {
+pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, TextError> {
     let mut text = String::new();
     let read =
         TextReader::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
-    read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", message::cause(error)))?;
+    read.map_err(|source| TextError {
+        file: name.to_owned(),
+        source,
+    })?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 impl Manifest {
-    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         if bytes.len() > FILE_BYTES_MAX {
-            return Err(format!(
-                "{FILE_NAME} has more than {} KiB",
-                FILE_BYTES_MAX >> 10
-            ));
+            return Err(ManifestError::TooLarge);
         }
 
         let text = decode_text(FILE_NAME, bytes)?;
@@ -189,24 +191,25 @@ impl Manifest {
                 .lines()
                 .nth(line - 1)
                 .is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
-            let hint = if has_pasted_characters {
-                "; this line has a no-break space or typographic quotes"
+            let source = Box::new(error);
+            if has_pasted_characters {
+                ManifestError::PastedCharacters { line, source }
             } else {
-                ""
-            };
-            format!("{FILE_NAME}:{line}: {}{hint}", error.message())
+                ManifestError::Syntax { line, source }
+            }
         })?;
 
         let parsed: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item()))
             .map_err(|error| {
-                let keys = error.path().iter().filter_map(|step| {
+                let path = error.path().clone();
+                let keys = path.iter().filter_map(|step| {
                     if let Segment::Map { key } = step {
                         Some(key.as_str())
                     } else {
                         None
                     }
                 });
-                error_with_location(&text, &keys.collect::<Vec<_>>(), error.inner())
+                error_with_location(&text, &keys.collect::<Vec<_>>(), error.into_inner().into())
             })?;
 
         let mut manifest = Self { text, ..parsed };
@@ -239,9 +242,9 @@ impl Manifest {
         &self.text
     }
 
-    /// Formats an error message with the line number of the entry at `path`.
-    pub fn error_at(&self, path: &[&str], why: impl Display) -> String {
-        error_with_location(&self.text, path, why)
+    /// Locates an error at the entry at `path`.
+    pub fn error_at(&self, path: &[&str], source: impl Into<BoxError>) -> ManifestError {
+        error_with_location(&self.text, path, source.into())
     }
 
     /// The files that the manifest refers to, each with the path of the entry that names it.
@@ -344,24 +347,25 @@ impl Manifest {
             .collect()
     }
 
-    fn check_web_and_secrets(&self) -> Result<(), String> {
+    fn check_web_and_secrets(&self) -> Result<(), ManifestError> {
         if self.secrets.len() > SECRETS_MAX {
-            return Err(self.error_at(&["secrets"], format!("an app has at most {SECRETS_MAX}")));
+            return Err(self.error_at(&["secrets"], Violation::TooMany { max: SECRETS_MAX }));
         }
         if let Some(name) = self
             .secrets
             .keys()
             .find(|name| check_bucket_name(name).is_err())
         {
-            return Err(self.error_at(&["secrets", name], NAME_RULE));
+            return Err(self.error_at(&["secrets", name], Violation::InvalidName));
         }
         if let Some(web) = &self.web {
-            web.check().map_err(|why| self.error_at(&["web"], why))?;
+            web.check()
+                .map_err(|error| self.error_at(&["web"], error))?;
         }
         Ok(())
     }
 
-    fn check_classes(&self) -> Result<(), String> {
+    fn check_classes(&self) -> Result<(), ManifestError> {
         for (number, (name, ObjectClass { bucket, format })) in self.objects.iter().enumerate() {
             let is_shared = self
                 .objects
@@ -376,31 +380,28 @@ impl Manifest {
             };
 
             let violations = [
-                (number >= CLASSES_MAX, "an app has at most 16 classes"),
-                (
-                    !is_export_name(name),
-                    "a class is named like its export, with letters, digits and _",
-                ),
+                (number >= CLASSES_MAX, Violation::TooManyClasses),
+                (!is_export_name(name), Violation::InvalidClassName),
                 (
                     check_bucket_name(bucket).is_err(),
-                    "bucket: a name has 1 to 63 of a-z 0-9 . _ -",
+                    Violation::InvalidClassBucket,
                 ),
-                (is_shared, "bucket: a class needs a bucket of its own"),
+                (is_shared, Violation::SharedClassBucket),
                 (
                     self.buckets
                         .get(bucket)
                         .and_then(|it| it.kind)
                         .is_some_and(|kind| kind != Kind::Strong),
-                    "bucket: its kind must be `strong`",
+                    Violation::ClassBucketNotStrong,
                 ),
                 (
                     has_index(due::FIELD) || has_index(ALARMS_INDEX),
-                    "bucket: the indexes `due` and `alarms` belong to the class",
+                    Violation::ReservedIndex,
                 ),
-                (*format == 0, "format: the first is 1"),
+                (*format == 0, Violation::ZeroFormat),
             ];
-            if let Some((_, why)) = violations.iter().find(|(applies, _)| *applies) {
-                return Err(self.error_at(&["objects", name], why));
+            if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
+                return Err(self.error_at(&["objects", name], violation));
             }
         }
         Ok(())
@@ -424,7 +425,7 @@ impl Manifest {
         }
     }
 
-    fn add_buckets_of_queues(&mut self) -> Result<(), String> {
+    fn add_buckets_of_queues(&mut self) -> Result<(), ManifestError> {
         let mut workers = 0_usize;
         for (name, queue) in &self.queues {
             let kind = *self
@@ -436,44 +437,38 @@ impl Manifest {
             workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
 
             let violations = [
-                (check_bucket_name(name).is_err(), NAME_RULE),
-                (
-                    kind != Kind::Queue,
-                    "a bucket of another kind has this name",
-                ),
+                (check_bucket_name(name).is_err(), Violation::InvalidName),
+                (kind != Kind::Queue, Violation::NotAQueue),
                 (
                     queue.to.as_ref().is_some_and(|to| export_of(to).is_none()),
-                    "to: write app:EXPORT",
+                    Violation::InvalidWorker,
                 ),
                 (
                     queue
                         .dead
                         .as_ref()
                         .is_some_and(|to| export_of(to).is_none()),
-                    "dead: write app:EXPORT",
+                    Violation::InvalidDeadJobWorker,
                 ),
                 (
                     queue.to.is_none() && (queue.at_once.is_some() || queue.timeout.is_some()),
-                    "missing field `to`",
+                    Violation::NoWorker,
                 ),
                 (
                     queue.at_once.is_some_and(|it| !(1..=64).contains(&it)),
-                    "at_once: give 1 to 64",
+                    Violation::ConcurrencyOutOfRange,
                 ),
-                (
-                    workers > 256,
-                    "at_once: all queues together have at most 256",
-                ),
-                (queue.timeout_ms().is_none(), "timeout: give 1s to 24h"),
+                (workers > 256, Violation::TooManyWorkers),
+                (queue.timeout_ms().is_none(), Violation::InvalidTimeout),
             ];
-            if let Some((_, why)) = violations.iter().find(|(applies, _)| *applies) {
-                return Err(self.error_at(&["queues", name], why));
+            if let Some((_, violation)) = violations.into_iter().find(|(applies, _)| *applies) {
+                return Err(self.error_at(&["queues", name], violation));
             }
         }
         Ok(())
     }
 
-    fn body_limit(&self) -> Result<usize, String> {
+    fn body_limit(&self) -> Result<usize, ManifestError> {
         let Some(text) = &self.body_limit else {
             return Ok(BODY_BYTES_DEFAULT);
         };
@@ -481,51 +476,39 @@ impl Manifest {
             .ok()
             .and_then(|bytes| usize::try_from(bytes).ok())
             .filter(|bytes| *bytes <= BODY_BYTES_MAX);
-        bytes.ok_or_else(|| {
-            self.error_at(
-                &["body_limit"],
-                "give a size of at most 1MiB, such as \"256KiB\"",
-            )
-        })
+        bytes.ok_or_else(|| self.error_at(&["body_limit"], Violation::InvalidBodyLimit))
     }
 
     /// Validates the rules that the cluster's control commands do not check themselves.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), ManifestError> {
+        self.require(!self.name.is_empty(), &["name"], Violation::NoName)?;
         self.require(
-            !self.name.is_empty(),
+            check_bucket_name(&self.name).is_ok(),
             &["name"],
-            "begin the file with a line such as name = \"metering\"",
+            Violation::InvalidName,
         )?;
-        self.require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
 
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self
                 .version
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
-        self.require(
-            is_version,
-            &["version"],
-            "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _",
-        )?;
+        self.require(is_version, &["version"], Violation::InvalidVersion)?;
 
         for (file, path) in self.files() {
             let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
-            self.require(
-                is_inside,
-                &path,
-                "name a file below the app's directory, such as \"keys/factory.pem\"",
-            )?;
+            self.require(is_inside, &path, Violation::FileOutsideApp)?;
         }
 
         let require_declared = |bucket: &str, path: &[&str]| {
             self.require(
                 self.buckets.contains_key(bucket),
                 path,
-                &format!("declare the bucket too: [buckets.{bucket}]"),
+                Violation::UndeclaredBucket {
+                    bucket: bucket.to_owned(),
+                },
             )
         };
-        let no_secret = "a package reaches every site, so it holds no secret; set it at the site";
         for bucket in self.indexes.keys() {
             require_declared(bucket, &["indexes", bucket])?;
         }
@@ -533,13 +516,13 @@ impl Manifest {
             self.require(
                 !source.bucket.is_empty(),
                 &["sources", name],
-                "missing field `bucket`",
+                Violation::NoSourceBucket,
             )?;
             require_declared(&source.bucket, &["sources", name, "bucket"])?;
             self.require(
                 source.secret.is_none(),
                 &["sources", name, "secret"],
-                no_secret,
+                Violation::SecretInPackage,
             )?;
         }
 
@@ -548,21 +531,21 @@ impl Manifest {
                 .call
                 .as_ref()
                 .is_none_or(|call| call.contains("://") || export_of(call).is_some());
-            self.require(
-                is_valid,
-                &["tasks", name, "call"],
-                "write app:EXPORT, or a URL",
-            )?;
+            self.require(is_valid, &["tasks", name, "call"], Violation::InvalidCall)?;
         }
         for (name, sink) in &self.sinks {
             for bucket in &sink.buckets {
                 require_declared(bucket, &["sinks", name, "buckets"])?;
             }
-            self.require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
+            self.require(
+                sink.secret.is_none(),
+                &["sinks", name, "secret"],
+                Violation::SecretInPackage,
+            )?;
             self.require(
                 sink.authorization.is_none(),
                 &["sinks", name, "authorization"],
-                no_secret,
+                Violation::SecretInPackage,
             )?;
         }
 
@@ -570,40 +553,40 @@ impl Manifest {
             self.require(
                 check_bucket_name(name).is_ok(),
                 &["documents", name],
-                NAME_RULE,
+                Violation::InvalidName,
             )?;
         }
         self.check_servers()?;
         self.check_alarms()
     }
 
-    fn check_servers(&self) -> Result<(), String> {
+    fn check_servers(&self) -> Result<(), ManifestError> {
         self.require(
             self.servers.len() <= SERVERS_MAX,
             &["servers"],
-            &format!("an app has at most {SERVERS_MAX}"),
+            Violation::TooMany { max: SERVERS_MAX },
         )?;
         for name in self.servers.keys() {
             self.require(
                 check_bucket_name(name).is_ok(),
                 &["servers", name],
-                NAME_RULE,
+                Violation::InvalidName,
             )?;
         }
         Ok(())
     }
 
-    fn check_alarms(&self) -> Result<(), String> {
+    fn check_alarms(&self) -> Result<(), ManifestError> {
         self.require(
             self.alarms.len() <= ALARMS_MAX,
             &["alarms"],
-            &format!("an app has at most {ALARMS_MAX}"),
+            Violation::TooMany { max: ALARMS_MAX },
         )?;
         for (name, Alarm { text, to_do }) in &self.alarms {
             self.require(
                 check_bucket_name(name).is_ok(),
                 &["alarms", name],
-                NAME_RULE,
+                Violation::InvalidName,
             )?;
             for (field, text) in [("text", text), ("to_do", to_do)] {
                 let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
@@ -611,32 +594,37 @@ impl Manifest {
                 self.require(
                     is_line,
                     &["alarms", name, field],
-                    "write one line of at most 500 bytes",
+                    Violation::InvalidAlarmText,
                 )?;
             }
         }
         Ok(())
     }
 
-    /// Fails with the message `why` for the entry at `path`, unless the rule is satisfied.
-    fn require(&self, is_satisfied: bool, path: &[&str], why: &str) -> Result<(), String> {
+    /// Fails with `violation` for the entry at `path`, unless the rule is satisfied.
+    fn require(
+        &self,
+        is_satisfied: bool,
+        path: &[&str],
+        violation: Violation,
+    ) -> Result<(), ManifestError> {
         if is_satisfied {
             Ok(())
         } else {
-            Err(self.error_at(path, why))
+            Err(self.error_at(path, violation))
         }
     }
 }
 
-/// Prefixes an error with the line and path of its entry. The API's errors start with the name of
-/// the invalid field, so the first word of `why` can narrow the line down.
-fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
-    let why = without_outcome(why);
+/// Adds the line and path of its entry to an error. The API's errors start with the name of the
+/// invalid field, so the first word of the message can narrow the line down.
+fn error_with_location(text: &str, path: &[&str], source: BoxError) -> ManifestError {
+    let message = without_outcome(&source);
     let document = Document::parse(text).ok();
     let mut item = document.as_ref().map(Document::as_item);
     let mut offset = 0;
 
-    let first_word = why.split([':', ' ']).next();
+    let first_word = message.split([':', ' ']).next();
     let field = first_word.map(|word| word.trim_matches('`'));
     for name in path.iter().copied().chain(field) {
         let Some((key, inner)) = item.and_then(|item| item.as_table_like()?.get_key_value(name))
@@ -647,11 +635,11 @@ fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
         item = Some(inner);
     }
 
-    format!(
-        "{FILE_NAME}:{}: {}: {why}",
-        line_at(text, offset),
-        path.join(".")
-    )
+    ManifestError::Entry {
+        line: line_at(text, offset),
+        path: path.join("."),
+        source,
+    }
 }
 
 fn line_at(text: &str, offset: usize) -> usize {

@@ -18,9 +18,9 @@ use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
 
 use crate::manifest::web::opened_path;
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, Manifest, ManifestError, Violation};
 use crate::source::Source;
-pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE};
+pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE, SourceError};
 use ringfort_base::checksum;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
 use ringfort_proto::app::{DeployedVersion, PACKAGE_BYTES_MAX, PackageId};
@@ -52,6 +52,39 @@ pub struct Package {
     /// The files of the pages, by their paths in a URL.
     pub(crate) web_files: BTreeMap<String, Bytes>,
     files: Entries,
+}
+
+/// Why a file is refused as a package.
+#[derive(Debug, thiserror::Error)]
+pub enum PackageError {
+    #[error("{NOT_A_PACKAGE_MESSAGE}")]
+    NotAPackage,
+    /// The file is in another format that is recognized.
+    #[error("{NOT_A_PACKAGE_MESSAGE}: {advice}")]
+    OtherFormat { advice: String },
+    #[error(
+        "this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
+    )]
+    Unpacked,
+    #[error("{TOO_LARGE_MESSAGE}")]
+    TooLarge,
+    #[error("this package is damaged or incomplete; download or copy it again")]
+    Damaged(#[source] GunzipError),
+    #[error(transparent)]
+    UnreadableSignature(io::Error),
+    #[error(
+        "the package was altered, or signed with a key that this machine does not trust; its owner adds the \
+         vendor's key with `ringfort config add update_keys FILE`"
+    )]
+    Untrusted,
+    #[error(
+        "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"
+    )]
+    Unsigned,
+    #[error(transparent)]
+    Manifest(#[from] ManifestError),
+    #[error(transparent)]
+    Source(#[from] SourceError),
 }
 
 pub fn archive_path(file: &str) -> String {
@@ -101,21 +134,24 @@ impl Package {
 
     /// Unpacks a package, and verifies its signature before parsing its files. Call this on a
     /// blocking thread.
-    pub fn open(bytes: Bytes, trust: &TrustPolicy) -> Result<Self, String> {
+    pub fn open(bytes: Bytes, trust: &TrustPolicy) -> Result<Self, PackageError> {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
 
-        let mut files = read_tar_entries(&archive).map_err(|_no_tar| NOT_A_PACKAGE_MESSAGE)?;
+        let mut files = read_tar_entries(&archive).map_err(|_no_tar| PackageError::NotAPackage)?;
         let manifest = Manifest::parse(
             &files
                 .remove(manifest::FILE_NAME)
-                .ok_or(NOT_A_PACKAGE_MESSAGE)?,
+                .ok_or(PackageError::NotAPackage)?,
         )?;
         if let Some((file, path)) = manifest
             .files()
             .find(|(file, _)| !files.contains_key(&archive_path(file)))
         {
-            return Err(manifest.error_at(&path, format!("the package lacks {file}")));
+            let file = file.to_owned();
+            return Err(manifest
+                .error_at(&path, Violation::MissingFile { file })
+                .into());
         }
 
         let name = manifest.main.as_deref().unwrap_or(CODE_FILE);
@@ -126,7 +162,7 @@ impl Package {
         if source.is_none()
             && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some())
         {
-            return Err(manifest.error_at(&["main"], "objects and `app:` need code"));
+            return Err(manifest.error_at(&["main"], Violation::NoCode).into());
         }
 
         let web_files = files
@@ -180,55 +216,44 @@ impl Package {
 
 /// Returns the innermost gzip file and its content. A package may have been compressed again in
 /// transit.
-fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
+fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), PackageError> {
     if compressed::is_tar(&bytes) {
-        return Err("this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
-            .to_owned());
+        return Err(PackageError::Unpacked);
     }
     if !bytes.starts_with(GZIP_MAGIC) {
-        return Err(compressed::advice(&bytes).map_or_else(
-            || NOT_A_PACKAGE_MESSAGE.to_owned(),
-            |advice| format!("{NOT_A_PACKAGE_MESSAGE}: {advice}"),
-        ));
+        return Err(match compressed::advice(&bytes) {
+            Some(advice) => PackageError::OtherFormat { advice },
+            None => PackageError::NotAPackage,
+        });
     }
 
     for _ in 0..LAYERS_MAX {
         if bytes.len() > PACKAGE_BYTES_MAX {
-            return Err(TOO_LARGE_MESSAGE.to_owned());
+            return Err(PackageError::TooLarge);
         }
         let content =
             compressed::gunzip(&bytes, UNPACKED_BYTES_MAX).map_err(|error| match error {
-                GunzipError::TooLarge => TOO_LARGE_MESSAGE,
-                GunzipError::Damaged(_) => {
-                    "this package is damaged or incomplete; download or copy it again"
-                }
+                GunzipError::TooLarge => PackageError::TooLarge,
+                GunzipError::Damaged(_) => PackageError::Damaged(error),
             })?;
         if !content.starts_with(GZIP_MAGIC) {
             return Ok((bytes, content));
         }
         bytes = content.into();
     }
-    Err(NOT_A_PACKAGE_MESSAGE.to_owned())
+    Err(PackageError::NotAPackage)
 }
 
 /// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are
 /// allowed.
-fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, String> {
+fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, PackageError> {
     let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
-    let why = match signature.map_err(|error| error.to_string())? {
-        SignatureStatus::Trusted => return Ok(true),
-        SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => {
-            return Ok(false);
-        }
-        SignatureStatus::Untrusted => {
-            "the package was altered, or signed with a key that this machine does not trust; its owner adds the \
-             vendor's key with `ringfort config add update_keys FILE`"
-        }
-        SignatureStatus::Missing => {
-            "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"
-        }
-    };
-    Err(why.to_owned())
+    match signature.map_err(PackageError::UnreadableSignature)? {
+        SignatureStatus::Trusted => Ok(true),
+        SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => Ok(false),
+        SignatureStatus::Untrusted => Err(PackageError::Untrusted),
+        SignatureStatus::Missing => Err(PackageError::Unsigned),
+    }
 }
 
 fn read_tar_entries(archive: &[u8]) -> io::Result<Entries> {

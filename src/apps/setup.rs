@@ -2,12 +2,10 @@
 //! tried on a copy of the control state, so a manifest that would fail halfway is refused before
 //! the first step. No step deletes anything.
 
-use std::fmt::Display;
-
-use crate::manifest::{self, Consistency};
+use crate::manifest::{self, BoxError, Consistency, ManifestError};
 use crate::package::Package;
 use crate::site_values::SiteValues;
-use ringfort_base::units;
+use ringfort_base::units::{self, ParseDurationError};
 use ringfort_features::documents::content;
 use ringfort_features::fleets::{keys, manage};
 use ringfort_proto::access::fleet::PublicKey;
@@ -40,9 +38,25 @@ pub(crate) struct Setup<'p> {
     pub(crate) notes: Vec<String>,
 }
 
+/// Why no command can be built for a manifest's entry.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error("this bucket belongs to a restore; finish that first")]
+    Restoring,
+    #[error("ttl: {0}")]
+    InvalidTtl(#[source] ParseDurationError),
+    #[error(
+        "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with \
+         `ringfort bucket set {bucket} --ttl {ttl}`"
+    )]
+    ShorterTtl { bucket: String, ttl: String },
+    #[error("{file}: {source}")]
+    InvalidFile { file: String, source: BoxError },
+}
+
 /// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by
 /// planning against an empty cluster.
-pub fn check(package: &Package) -> Result<(), String> {
+pub fn check(package: &Package) -> Result<(), ManifestError> {
     Setup::plan(package, None, &State::default(), 1).map(drop)
 }
 
@@ -54,7 +68,7 @@ impl<'p> Setup<'p> {
         previous: Option<&Package>,
         state: &State,
         at_ms: u64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ManifestError> {
         let manifest = &package.manifest;
         let mut site = SiteValues::new(state, previous.map(|it| &it.manifest));
         let mut setup = Self {
@@ -136,7 +150,11 @@ impl<'p> Setup<'p> {
         Ok(setup)
     }
 
-    fn add_buckets(&mut self, before: &State, site: &mut SiteValues<'_>) -> Result<(), String> {
+    fn add_buckets(
+        &mut self,
+        before: &State,
+        site: &mut SiteValues<'_>,
+    ) -> Result<(), ManifestError> {
         for (name, bucket) in &self.package.manifest.buckets {
             let ttl = match bucket.ttl.as_deref() {
                 Some(ttl) if !site.keeps_ttl(name, bucket) => Some(ttl),
@@ -159,7 +177,11 @@ impl<'p> Setup<'p> {
         Ok(())
     }
 
-    fn add_sources(&mut self, before: &State, site: &mut SiteValues<'_>) -> Result<(), String> {
+    fn add_sources(
+        &mut self,
+        before: &State,
+        site: &mut SiteValues<'_>,
+    ) -> Result<(), ManifestError> {
         for (name, source) in &self.package.manifest.sources {
             let source = site.source(name, source);
             let takes_over =
@@ -206,22 +228,22 @@ impl<'p> Setup<'p> {
     fn add_step(
         &mut self,
         path: &[&str],
-        command: Result<Command, impl Display>,
-    ) -> Result<(), String> {
+        command: Result<Command, impl Into<BoxError>>,
+    ) -> Result<(), ManifestError> {
         self.try_command(
             path,
-            command.map_err(|why| self.package.manifest.error_at(path, why))?,
+            command.map_err(|error| self.package.manifest.error_at(path, error))?,
         )
     }
 
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything.
     /// `path` is the manifest entry to name in an error.
-    fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
+    fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), ManifestError> {
         let description = command.describe_at(&self.state);
         let applied = self
             .state
             .apply(command.clone())
-            .map_err(|why| self.package.manifest.error_at(path, why))?;
+            .map_err(|error| self.package.manifest.error_at(path, error))?;
 
         if applied != Applied::Unchanged {
             self.steps.push(SetupStep {
@@ -238,21 +260,21 @@ impl<'p> Setup<'p> {
         bucket: &manifest::Bucket,
         [n, r, w]: [Option<u8>; 3],
         ttl: Option<&str>,
-    ) -> Result<Command, String> {
+    ) -> Result<Command, StepError> {
         if restore::is_marker(name)
             || self
                 .state
                 .unfinished_restores()
                 .any(|restore| restore.closed.contains(name))
         {
-            return Err("this bucket belongs to a restore; finish that first".to_owned());
+            return Err(StepError::Restoring);
         }
 
         let ttl_ms = match ttl {
             None => None,
             Some("none") => Some(None),
             Some(ttl) => Some(Some(
-                units::parse_duration_ms(ttl).map_err(|why| format!("ttl: {why}"))?,
+                units::parse_duration_ms(ttl).map_err(StepError::InvalidTtl)?,
             )),
         };
         let strong = bucket
@@ -286,23 +308,27 @@ impl<'p> Setup<'p> {
         if known.is_some_and(|known| {
             definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)
         }) {
-            let ttl = ttl.unwrap_or_default();
-            return Err(format!(
-                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with \
-                 `ringfort bucket set {name} --ttl {ttl}`"
-            ));
+            return Err(StepError::ShorterTtl {
+                bucket: name.to_owned(),
+                ttl: ttl.unwrap_or_default().to_owned(),
+            });
         }
         Ok(options.command(name, definition))
     }
 
-    fn document_command(&self, name: &str, file: &str) -> Result<Command, String> {
+    fn document_command(&self, name: &str, file: &str) -> Result<Command, StepError> {
         let content_type = if file.to_ascii_lowercase().ends_with(".json") {
             "application/json"
         } else {
             ""
         };
-        let content = content::check(name, content_type, self.package.file(file), true)
-            .map_err(|why| format!("{file}: {why}"))?;
+        let content =
+            content::check(name, content_type, self.package.file(file), true).map_err(|error| {
+                StepError::InvalidFile {
+                    file: file.to_owned(),
+                    source: error.into(),
+                }
+            })?;
         let author = format!("app {}", self.package.manifest.name);
         let draft = Draft {
             content: Some(content),
@@ -319,7 +345,7 @@ impl<'p> Setup<'p> {
 
     /// Plans a fleet. An admin's additions and removals of keys are kept, and keys that the vendor
     /// has dropped from the manifest are removed.
-    fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
+    fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), ManifestError> {
         let path = ["fleets", name];
         let known = self
             .state
@@ -406,7 +432,7 @@ impl<'p> Setup<'p> {
     }
 }
 
-pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
+pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, ManifestError> {
     let fingerprints_of = |fleet: &String| {
         Ok((
             fleet.clone(),
@@ -424,7 +450,7 @@ pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
         .collect()
 }
 
-fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
+fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, ManifestError> {
     let files = package
         .manifest
         .fleets
@@ -432,10 +458,12 @@ fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>,
         .into_iter()
         .flat_map(|fleet| &fleet.keys);
     let read = |file: &String| {
-        keys::read_public(package.file(file)).map_err(|why| {
-            package
-                .manifest
-                .error_at(&["fleets", fleet, "keys"], format!("{file}: {why}"))
+        keys::read_public(package.file(file)).map_err(|error| {
+            let error = StepError::InvalidFile {
+                file: file.clone(),
+                source: error.into(),
+            };
+            package.manifest.error_at(&["fleets", fleet, "keys"], error)
         })
     };
     Ok(files.map(read).collect::<Result<Vec<_>, _>>()?.concat())

@@ -51,6 +51,15 @@ const KNOWN_MESSAGES: [(&str, &str); 15] = [
 /// The start of an error message of `prelude/exports.js`. The two texts must match.
 const RETURNED_STATUS_PREFIX: &str = "the export returned a Response with status ";
 
+/// Why an app's code or its source map cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    #[error("{file} is not UTF-8 text")]
+    NotText { file: String },
+    #[error("{SOURCE_MAP_FILE}: {0}")]
+    InvalidMap(#[from] sourcemap::Error),
+}
+
 pub(crate) struct Source {
     pub(crate) code: String,
     /// The file name that stack traces show if there is no source map.
@@ -84,13 +93,15 @@ impl<'s> Frame<'s> {
 }
 
 impl Source {
-    pub(crate) fn new(name: &str, code: Vec<u8>, map: Option<Vec<u8>>) -> Result<Self, String> {
-        let code =
-            String::from_utf8(code).map_err(|_binary| format!("{name} is not UTF-8 text"))?;
-        let map = map
-            .map(|map| sourcemap::decode_slice(&map))
-            .transpose()
-            .map_err(|error| format!("{SOURCE_MAP_FILE}: {error}"))?;
+    pub(crate) fn new(
+        name: &str,
+        code: Vec<u8>,
+        map: Option<Vec<u8>>,
+    ) -> Result<Self, SourceError> {
+        let code = String::from_utf8(code).map_err(|_binary| SourceError::NotText {
+            file: name.to_owned(),
+        })?;
+        let map = map.map(|map| sourcemap::decode_slice(&map)).transpose()?;
         let line_starts = [0]
             .into_iter()
             .chain(code.match_indices('\n').map(|(at, _)| at + 1))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::host::{Host, RunningApp};
+use crate::host::{Host, RunningApp, StartError};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::secrets;
@@ -16,7 +16,6 @@ use crate::view::{
     AppClass, AppFailure, AppMachineStatus, AppPages, AppServer, AppStatus, AppVersion,
     HandlerStats,
 };
-use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
@@ -231,12 +230,10 @@ impl Host {
             AppRequest::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
             AppRequest::Stage(id) => {
                 let staged = async {
-                    let package = self
-                        .packages
-                        .open_stored(id)
+                    let package = self.packages.open_stored(id).await?;
+                    crate::host::try_loading(&package)
                         .await
-                        .map_err(without_outcome)?;
-                    crate::host::try_loading(&package).await
+                        .map_err(StartError::Load)
                 };
                 answer(
                     &staged
@@ -382,7 +379,7 @@ impl Host {
                         .chain(notes),
                 );
             }
-            Err(why) => differences.push(why),
+            Err(error) => differences.push(error.to_string()),
         }
         differences
     }

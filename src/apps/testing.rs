@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use crate::call::{Call, CallError, Role, Work};
-use crate::host::{Api, load_error_message};
+use crate::host::{Api, LoadError};
 use crate::log::LogEntry;
 use crate::package::Package;
 use crate::version::Version;
@@ -27,7 +27,7 @@ pub struct TestResult {
 
 /// Lists the tests in `file`, a package that combines the app's manifest with the code of one test
 /// file.
-pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
+pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, LoadError> {
     let shared = HostServices {
         runs_tests: true,
         ..HostServices::without_node()
@@ -36,7 +36,7 @@ pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String>
 
     Process::start(&version, Role::Consumers)
         .await
-        .map_err(|failure| load_error_message(&failure, file))?
+        .map_err(|failure| LoadError::new(&failure, file))?
         .drain()
         .await;
     Ok(version.methods.get().cloned().unwrap_or_default())
@@ -76,7 +76,7 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
 
     let failure = tokio::select! {
         biased;
-        Err(failure) = Box::pin(run) => Some(load_error_message(&failure, file)),
+        Err(failure) = Box::pin(run) => Some(LoadError::new(&failure, file).to_string()),
         Some((_, failure, _)) = failed.recv() => Some(failure.full_text(file)),
         Ok(outcome) = replied => match outcome {
             Ok(response) if response.body().is_empty() => None,

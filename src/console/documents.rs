@@ -368,8 +368,8 @@ impl DocumentPage {
             self.is_text = text.is_some();
             let text = text.unwrap_or_default();
             if self.is_routes {
-                let table =
-                    Table::parse(text.as_bytes()).map_err(|why| Reason::Invalid.because(why))?;
+                let table = Table::parse(text.as_bytes())
+                    .map_err(|error| Reason::Invalid.because(error.to_string()))?;
                 self.rules.missing = documents.missing_buckets(&table);
                 self.rules.all = table.rules;
             }

@@ -50,6 +50,8 @@ mod vote_guard;
 #[cfg(test)]
 mod tests;
 
+pub use membership::ReconcileError;
+
 /// A snapshot is triggered after this many bytes have been written to the control journal.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
 /// The number of log entries that are kept after a snapshot, so that a briefly absent node catches

@@ -44,6 +44,18 @@ struct SnapshotProgress {
     failed: bool,
 }
 
+/// An entry is about to be committed although no majority is known to have it.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "entry {index} counts as committed, but of voters {voters:?} only these have it: {own:?} {match_indexes:?}"
+)]
+pub struct CommitWithoutMajority {
+    index: u64,
+    voters: Vec<BTreeSet<u64>>,
+    own: Option<u64>,
+    match_indexes: BTreeMap<u64, u64>,
+}
+
 impl MatchIndexes {
     pub fn new(me: u64) -> Self {
         Self {
@@ -93,14 +105,14 @@ impl MatchIndexes {
 
     /// Checks that a majority has an entry that is about to be committed. Only the leader can check
     /// this, so it passes on other nodes. `own` is this node's last index, and `members` the latest
-    /// membership in its log. The error lists the match indexes.
+    /// membership in its log.
     pub fn check_commit(
         &self,
         committed: EntryId,
         own: Option<u64>,
         ballot: Option<Ballot>,
         members: Option<&Members>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CommitWithoutMajority> {
         if !ballot.is_some_and(|ballot| ballot.committed && ballot.node == self.me) {
             return Ok(());
         }
@@ -121,12 +133,12 @@ impl MatchIndexes {
             return Ok(());
         }
 
-        let index = committed.index;
-        let voters = &members.voters;
-        Err(format!(
-            "entry {index} counts as committed, but of voters {voters:?} only these have it: {own:?} {:?}",
-            table.indexes
-        ))
+        Err(CommitWithoutMajority {
+            index: committed.index,
+            voters: members.voters.clone(),
+            own,
+            match_indexes: table.indexes.clone(),
+        })
     }
 
     /// Returns when a majority last confirmed this ballot, or `None` if that is unknown. The time
@@ -230,7 +242,7 @@ mod tests {
         let check = |index, own, ballot| {
             match_indexes.check_commit(id(index), Some(own), Some(ballot), Some(&three()))
         };
-        let breach = check(5, 5, LEAD).unwrap_err();
+        let breach = check(5, 5, LEAD).unwrap_err().to_string();
         assert!(breach.contains("entry 5"), "{breach}");
         assert!(breach.contains("{1, 2, 3}"), "{breach}");
         match_indexes.record_response(LEAD, 4, Some(9), time::mono());

@@ -31,22 +31,35 @@ pub struct WebSection {
     pub content_security_policy: Option<String>,
 }
 
+/// Why the table `[web]` is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WebError {
+    #[error("{field}: give at most {PATHS_MAX} paths")]
+    TooManyPaths { field: &'static str },
+    #[error(
+        "{field}: {path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, digits and - . _ ~ @"
+    )]
+    InvalidPath { field: &'static str, path: String },
+    #[error("devices: {path:?} does not begin with \"/app/\"")]
+    OutsideHandler { path: String },
+    #[error("content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII")]
+    InvalidPolicy,
+}
+
 impl WebSection {
-    pub(super) fn check(&self) -> Result<(), String> {
-        check_paths(&self.public).map_err(|why| format!("public: {why}"))?;
+    pub(super) fn check(&self) -> Result<(), WebError> {
+        check_paths("public", &self.public)?;
         let devices = self.devices.as_deref().unwrap_or_default();
-        check_paths(devices).map_err(|why| format!("devices: {why}"))?;
+        check_paths("devices", devices)?;
         if let Some(path) = devices.iter().find(|path| !is_handler_path(path)) {
-            return Err(format!("devices: {path:?} does not begin with \"/app/\""));
+            return Err(WebError::OutsideHandler { path: path.clone() });
         }
 
         let policy = self.policy();
         if !(1..=POLICY_BYTES_MAX).contains(&policy.len())
             || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         {
-            return Err(format!(
-                "content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII"
-            ));
+            return Err(WebError::InvalidPolicy);
         }
         Ok(())
     }
@@ -89,9 +102,9 @@ impl WebSection {
     }
 }
 
-fn check_paths(paths: &[String]) -> Result<(), String> {
+fn check_paths(field: &'static str, paths: &[String]) -> Result<(), WebError> {
     if paths.len() > PATHS_MAX {
-        return Err(format!("give at most {PATHS_MAX} paths"));
+        return Err(WebError::TooManyPaths { field });
     }
 
     let is_plain = |path: &str| {
@@ -102,9 +115,10 @@ fn check_paths(paths: &[String]) -> Result<(), String> {
         .iter()
         .find(|path| !is_plain(path) || normalize(path).is_none())
     {
-        Some(path) => Err(format!(
-            "{path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, digits and - . _ ~ @"
-        )),
+        Some(path) => Err(WebError::InvalidPath {
+            field,
+            path: path.clone(),
+        }),
         None => Ok(()),
     }
 }

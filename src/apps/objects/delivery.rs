@@ -27,13 +27,34 @@ const PUT_TRIES: usize = 8;
 /// restore does not record its start time.
 const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
-pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
+/// The value of a put is not valid Base64.
+#[derive(Debug, thiserror::Error)]
+#[error("a put is damaged")]
+pub(super) struct DamagedPut;
+
+/// Why a put was not delivered.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DeliveryError {
+    #[error("app.toml allows no puts into bucket `{}`", truncate(.bucket, 64).escape_debug())]
+    NotAllowed { bucket: String },
+    #[error(transparent)]
+    Damaged(#[from] DamagedPut),
+    #[error("queue `{queue}`: {}", without_outcome(.source))]
+    Enqueue {
+        queue: String,
+        source: Box<NodeError>,
+    },
+    #[error("{}", without_outcome(.0))]
+    Write(#[from] NodeError),
+}
+
+pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), DamagedPut> {
     let (content_type, body) = match value {
         Value::Json(json) => ("application/json", json.get().into()),
         Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
         Value::Base64(text) => (
             "application/octet-stream",
-            codec::from_base64(text).ok_or("a put is damaged")?,
+            codec::from_base64(text).ok_or(DamagedPut)?,
         ),
     };
     Ok((content_type.to_owned(), body))
@@ -78,7 +99,7 @@ impl Objects {
         &self,
         object: &ResolvedObject,
         turn: &Turn,
-    ) -> (BTreeSet<usize>, Result<(), String>) {
+    ) -> (BTreeSet<usize>, Result<(), DeliveryError>) {
         let mut sequences = BTreeMap::<_, Vec<_>>::new();
         for (index, put) in turn.row().out.iter().enumerate() {
             sequences
@@ -104,7 +125,7 @@ impl Objects {
         object: &ResolvedObject,
         turn: &Turn,
         (index, put): (usize, &Put),
-    ) -> Result<(), String> {
+    ) -> Result<(), DeliveryError> {
         let Put {
             bucket,
             key,
@@ -129,15 +150,11 @@ impl Objects {
             manifest.accepts_puts(bucket)
         };
         if !is_allowed {
-            return Err(format!(
-                "app.toml allows no puts into bucket `{}`",
-                truncate(bucket, 64).escape_debug()
-            ));
+            return Err(DeliveryError::NotAllowed {
+                bucket: bucket.clone(),
+            });
         }
-        self.control
-            .view()
-            .check_open(bucket)
-            .map_err(without_outcome)?;
+        self.control.view().check_open(bucket)?;
 
         let (content_type, body) = content_of(value)?;
         if let Some(options) = job {
@@ -149,10 +166,10 @@ impl Objects {
                 Some(once.as_bytes()),
                 None,
             );
-            return put
-                .await
-                .map(drop)
-                .map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
+            return put.await.map(drop).map_err(|error| DeliveryError::Enqueue {
+                queue: bucket.clone(),
+                source: Box::new(error),
+            });
         }
 
         let action = Action::Put {
@@ -162,7 +179,7 @@ impl Objects {
         };
         self.put_in_order(object, turn, (index, put), action)
             .await
-            .map_err(without_outcome)
+            .map_err(DeliveryError::Write)
     }
 
     /// Writes a put so that it does not replace a newer value, following the steps of

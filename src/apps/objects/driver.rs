@@ -5,6 +5,7 @@
 //! buckets and queues.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Instant;
 
 use ringfort_base::{pulse, rng};
@@ -12,10 +13,9 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
-use super::delivery::content_of;
+use super::delivery::{DamagedPut, content_of};
 use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
 use crate::call::{CallError, CallOutcome, Work};
-use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::queues::UNCHARGED_ROW_BYTES;
 use ringfort_kv::requests::WriteOptions;
@@ -26,6 +26,7 @@ use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
+use ringfort_proto::queue::options::InvalidJobOption;
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
@@ -55,6 +56,24 @@ struct MethodInput<'i> {
     alarms: &'i BTreeSet<String>,
 }
 
+/// Why a method that was run leaves no change.
+#[derive(Debug, thiserror::Error)]
+enum MethodError {
+    /// `message` comes from the engine.
+    #[error("{message}")]
+    Threw { message: String },
+    #[error("it could not reach its data during a restore")]
+    Restoring,
+    #[error("{class}.{method} left a change that cannot be stored")]
+    InvalidChange { class: String, method: String },
+    #[error(transparent)]
+    DamagedPut(#[from] DamagedPut),
+    #[error("me.enqueue: {0}")]
+    InvalidJob(#[from] InvalidJobOption),
+    #[error(transparent)]
+    NoRandomness(io::Error),
+}
+
 fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
     value.and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot))))
 }
@@ -71,7 +90,7 @@ fn prepare_jobs(
     call: &ObjectCall,
     device: Option<Tag>,
     now_ms: u64,
-) -> Result<Change, String> {
+) -> Result<Change, MethodError> {
     for Put {
         key, value, job, ..
     } in &mut change.out
@@ -80,10 +99,8 @@ fn prepare_jobs(
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
         options.device = device;
-        options
-            .build_job(content_type, &body)
-            .map_err(|unfit| format!("me.enqueue: {unfit}"))?;
-        *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
+        options.build_job(content_type, &body)?;
+        *key = format!("{:032x}", rng::u128().map_err(MethodError::NoRandomness)?);
     }
 
     // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys
@@ -105,7 +122,7 @@ fn prepare_jobs(
 }
 
 /// Records which buckets and queues a method fills, for the diagnostics.
-fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, String>) {
+fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, MethodError>) {
     if let (Ok(change), Some(version)) = (change, &object.current.version) {
         for put in &change.out {
             version.record_put(export, &put.bucket);
@@ -230,13 +247,13 @@ impl Objects {
                         Ok(change) => self.call_quota_bytes(call, &change.out).await,
                         Err(_) => 0,
                     };
-                    turn.on_method_result(outcome, now_ms())
+                    turn.on_method_result(outcome.map_err(|error| error.to_string()), now_ms())
                 }
                 Step::Deliver => {
                     let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn)).await;
                     turn.remove_delivered(&delivered);
                     turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
-                    turn.on_delivered(outcome, now_ms())
+                    turn.on_delivered(outcome.map_err(|error| error.to_string()), now_ms())
                 }
                 Step::Write(action, condition) => match self
                     .write(&object, &turn, action, condition)
@@ -351,7 +368,7 @@ impl Objects {
         turn: &Turn,
         wake_at: Option<u64>,
         prefetched_row: &mut Option<Option<Sibling>>,
-    ) -> Result<Option<Result<Change, String>>, ObjectError> {
+    ) -> Result<Option<Result<Change, MethodError>>, ObjectError> {
         let row = turn.row();
         let ObjectCall {
             class,
@@ -472,22 +489,20 @@ impl Objects {
         outcome: CallOutcome,
         input: &MethodInput<'_>,
         time: ClusterTime,
-    ) -> Result<Option<Result<Change, String>>, ObjectError> {
+    ) -> Result<Option<Result<Change, MethodError>>, ObjectError> {
         let result = match outcome.map(http::Response::into_body) {
             Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => {
                 Err(unavailable(NodeError::ClockDisputed))
             }
-            Err(CallError::Failed(why)) => Ok(Err(why)),
+            Err(CallError::Failed(message)) => Ok(Err(MethodError::Threw { message })),
             // Record this as a failure in the row, so that the timer backs off. Otherwise it would
             // stay due and starve other timers.
             Err(CallError::Store { status: 503 })
                 if call.trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
-                Ok(Err(
-                    "it could not reach its data during a restore".to_owned()
-                ))
+                Ok(Err(MethodError::Restoring))
             }
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
@@ -507,18 +522,15 @@ impl Objects {
         call: &ObjectCall,
         json: &[u8],
         time: ClusterTime,
-    ) -> Result<Result<Change, String>, ObjectError> {
+    ) -> Result<Result<Change, MethodError>, ObjectError> {
         let change = if json.len() <= CHANGE_BYTES_MAX {
             serde_json::from_slice(json).ok()
         } else {
             None
         };
-        let change = change.ok_or_else(|| {
-            format!(
-                "{}.{} left a change that cannot be stored",
-                call.class,
-                call.trigger.method()
-            )
+        let change = change.ok_or_else(|| MethodError::InvalidChange {
+            class: call.class.clone(),
+            method: call.trigger.method().to_owned(),
         });
 
         // A timer has no device to charge: its `sender` identifies the object itself.

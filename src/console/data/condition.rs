@@ -84,7 +84,7 @@ impl Condition {
                 .ok_or_else(unknown)?,
             text: query.text(text)?.unwrap_or_default().trim().to_owned(),
             path: pointer::of_field(column)
-                .map_err(|why| Problem::bad_request("bad_parameter", why))?,
+                .map_err(|error| Problem::bad_request("bad_parameter", error.to_string()))?,
             parameters,
         })
     }

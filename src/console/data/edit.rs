@@ -245,9 +245,8 @@ impl Editor {
             // A browser sends every line end as CR LF, whatever it was.
             [] if !self.crlf => self.text.replace("\r\n", "\n"),
             [] => self.text.clone(),
-            fields => {
-                fields::join(fields).map_err(|why| Problem::unprocessable("out_of_range", why))?
-            }
+            fields => fields::join(fields)
+                .map_err(|error| Problem::unprocessable("out_of_range", error.to_string()))?,
         };
         if text.len() > VALUE_BYTES_MAX {
             return Err(form::invalid(

@@ -95,12 +95,18 @@ pub fn from_form(form: &Form) -> Vec<Field> {
         .collect()
 }
 
-/// Serializes the fields as a JSON object.
-///
-/// # Errors
-/// Returns a message about the first non-string field that no longer holds a number, a boolean or
-/// null.
-pub fn join(fields: &[Field]) -> Result<String, String> {
+/// A field that is not a string no longer holds a number, a boolean or null.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{name}: \"{value}\" is not a number, true, false or null, as it was before. To store something else, edit it as text."
+)]
+pub struct InvalidField {
+    name: String,
+    value: String,
+}
+
+/// Serializes the fields as a JSON object. Fails at the first invalid one.
+pub fn join(fields: &[Field]) -> Result<String, InvalidField> {
     let quoted = |text: &str| Value::from(text).to_string();
     let member = |field: &Field| {
         let Field {
@@ -117,9 +123,10 @@ pub fn join(fields: &[Field]) -> Result<String, String> {
             Ok(Value::Null | Value::Bool(_) | Value::Number(_)) => {
                 Ok(format!("{}:{value}", quoted(name)))
             }
-            Ok(_) | Err(_) => Err(format!(
-                "{name}: \"{value}\" is not a number, true, false or null, as it was before. To store something else, edit it as text."
-            )),
+            Ok(_) | Err(_) => Err(InvalidField {
+                name: name.clone(),
+                value: value.to_owned(),
+            }),
         }
     };
     Ok(format!(
@@ -169,6 +176,7 @@ mod tests {
         assert!(
             join(&fields)
                 .unwrap_err()
+                .to_string()
                 .starts_with("runways: \"12a\" is not a number")
         );
         fields[0] = Field {

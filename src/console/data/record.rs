@@ -2,6 +2,7 @@
 //! other fields are kept.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::ParseIntError;
 
 use crate::form::stale;
 use askama::Template;
@@ -17,7 +18,7 @@ use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::map::patch::Patch;
+use ringfort_proto::kv::map::patch::{Patch, PatchError};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::pointer;
 use ringfort_runtime::error::NodeError;
@@ -237,29 +238,48 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&record)
 }
 
+/// Why a form does not describe a patch.
+#[derive(Debug, thiserror::Error)]
+enum PatchFormError {
+    #[error("name the field")]
+    NoField,
+    #[error("type a whole number to add, such as 1 or -5")]
+    NotAnInteger(#[from] ParseIntError),
+    #[error("type the element")]
+    NoElement,
+    #[error("this is not JSON; set it as a text instead")]
+    NotJson,
+    #[error("choose what to do with the field")]
+    NoOperation,
+    #[error(transparent)]
+    Patch(#[from] PatchError),
+}
+
 /// Builds the patch that a form requests.
-fn patch(form: &Form) -> Result<Patch, String> {
+fn patch(form: &Form) -> Result<Patch, PatchFormError> {
     let value = form.text("value").trim();
     let text = json!(form.text("value"));
     let is_json = serde_json::from_str::<&RawValue>(value).is_ok();
 
     let operation = match form.text("do") {
-        _ if form.text("field").is_empty() => return Err("name the field".to_owned()),
-        "add" => json!({ "add": value.parse::<i64>().map_err(|_none| "type a whole number to add, such as 1 or -5")? })
-            .to_string(),
-        "put" | "take" if value.is_empty() => return Err("type the element".to_owned()),
+        _ if form.text("field").is_empty() => return Err(PatchFormError::NoField),
+        "add" => json!({ "add": value.parse::<i64>()? }).to_string(),
+        "put" | "take" if value.is_empty() => return Err(PatchFormError::NoElement),
         "put" => format!("{{\"put\":[{text}]}}"),
         // The page shows 5 and "5" alike, so remove both.
-        "take" if is_json && !value.starts_with(['[', '{', 'n']) => format!("{{\"remove\":[{text},{value}]}}"),
+        "take" if is_json && !value.starts_with(['[', '{', 'n']) => {
+            format!("{{\"remove\":[{text},{value}]}}")
+        }
         "take" => format!("{{\"remove\":[{text}]}}"),
         "text" => format!("{{\"set\":{text}}}"),
         "json" if is_json => format!("{{\"set\":{value}}}"),
-        "json" => return Err("this is not JSON; set it as a text instead".to_owned()),
+        "json" => return Err(PatchFormError::NotJson),
         "remove" => json!({ "remove": true }).to_string(),
-        _ => return Err("choose what to do with the field".to_owned()),
+        _ => return Err(PatchFormError::NoOperation),
     };
 
-    Patch::of_operations(format!("{{{}:{operation}}}", json!(form.text("field"))).as_bytes())
+    let body = format!("{{{}:{operation}}}", json!(form.text("field")));
+    Ok(Patch::of_operations(body.as_bytes())?)
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -288,8 +308,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         idempotency: (!form.text("visit").is_empty()).then_some(once),
         ..WriteOptions::default()
     };
-    let patch =
-        patch(&form).map_err(|why| Problem::from(NodeError::BadPatch(why)).in_field("value"))?;
+    let patch = patch(&form)
+        .map_err(|error| Problem::from(NodeError::BadPatch(error.to_string())).in_field("value"))?;
     if form.has("digest") {
         RecordPage::of(&node, &visit, bucket.clone(), &key)
             .await?

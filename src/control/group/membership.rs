@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, EmptyNode};
 use tokio::time::timeout;
 
@@ -11,13 +12,24 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::State;
 use ringfort_proto::control::voters;
-use ringfort_proto::control::voters::{Candidate, Change, Present};
+use ringfort_proto::control::voters::{Candidate, Change, MajorityAtRisk, Present};
 
 /// How long to wait for one membership change before planning again.
 const CONTROL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most entries that a learner may lack and still become a voter. This allows for entries in
 /// flight.
 const CONTROL_LEARNER_LAG_MAX: u64 = 16;
+
+/// Why a membership change was not confirmed. It may still commit.
+#[derive(Debug, thiserror::Error)]
+pub enum ReconcileError {
+    #[error("this node no longer leads")]
+    NotLeader,
+    #[error("{change:?} was not committed within {} s", CONTROL_CHANGE_TIMEOUT.as_secs())]
+    Timeout { change: Change },
+    #[error(transparent)]
+    Raft(Box<RaftError<u64, ClientWriteError<u64, EmptyNode>>>),
+}
 
 impl Group {
     /// Makes the next membership change if this node is the leader and one is needed, and returns
@@ -29,7 +41,7 @@ impl Group {
         &self,
         members: &BTreeMap<NodeId, Candidate>,
         live: &BTreeSet<NodeId>,
-    ) -> Result<Option<Change>, String> {
+    ) -> Result<Option<Change>, ReconcileError> {
         let down_ms = self.0.track_downtime(members, live);
         if self.0.leader_ballot().is_none() {
             return Ok(None);
@@ -41,26 +53,24 @@ impl Group {
             return Ok(None);
         };
 
-        match timeout(CONTROL_CHANGE_TIMEOUT, self.0.apply_change(&change)).await {
+        let outcome = timeout(CONTROL_CHANGE_TIMEOUT, self.0.apply_change(&change)).await;
+        match outcome {
             Ok(Ok(())) => {
                 tracing::info!(?change, "the control group changed");
                 Ok(Some(change))
             }
-            Ok(Err(reason)) => Err(reason),
-            Err(_elapsed) => Err(format!(
-                "{change:?} was not committed within {} s",
-                CONTROL_CHANGE_TIMEOUT.as_secs()
-            )),
+            Ok(Err(error)) => Err(error),
+            Err(_elapsed) => Err(ReconcileError::Timeout { change }),
         }
     }
 
-    /// Checks that the control group allows removing a node. The error explains the vote count.
+    /// Checks that the control group allows removing a node.
     pub fn may_remove(
         &self,
         state: &State,
         node: NodeId,
         live: &BTreeSet<NodeId>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MajorityAtRisk> {
         let voters: BTreeSet<_> = self.voters().into_iter().collect();
         let down = voters
             .iter()
@@ -122,9 +132,9 @@ impl Inner {
         }
     }
 
-    async fn apply_change(&self, change: &Change) -> Result<(), String> {
+    async fn apply_change(&self, change: &Change) -> Result<(), ReconcileError> {
         if !self.begin_branch().await {
-            return Err("this node no longer leads".to_owned());
+            return Err(ReconcileError::NotLeader);
         }
 
         let result = match change {
@@ -141,6 +151,8 @@ impl Inner {
                     .await
             }
         };
-        result.map(drop).map_err(|error| error.to_string())
+        result
+            .map(drop)
+            .map_err(|error| ReconcileError::Raft(Box::new(error)))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ringfort_base::{checksum, codec};
 use serde::{Deserialize, Serialize};
 
-use super::rights::{self, Area, Subject};
+use super::rights::{self, Area, AreaError, Subject};
 use super::scope::{Need, Scope};
 
 /// The placeholder for the device's id in a pattern.
@@ -76,28 +76,75 @@ pub struct Device {
     pub definition: Arc<Definition>,
 }
 
+/// A device's id is empty, too long, or has a forbidden character.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character")]
+pub struct InvalidDeviceId;
+
+/// A site's name is empty, too long, or has a forbidden character.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`")]
+pub struct InvalidSiteName;
+
+/// Why a text is not a [`Pattern`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    #[error("`{}` is no pattern: {rule}", .text.escape_debug())]
+    Malformed { text: String, rule: PatternRule },
+    #[error(transparent)]
+    Area(#[from] AreaError),
+}
+
+/// The rule that a malformed pattern breaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PatternRule {
+    #[error("it has more than 256 bytes")]
+    Length,
+    #[error("it may have `{ID}` once, and no other braces")]
+    Braces,
+    #[error("a device cannot pull a sink; make a token with `--only sink:NAME`")]
+    NoSink,
+    #[error("a document is the same for all devices, so its name has no `{ID}`")]
+    NoIdInDocument,
+    #[error("it begins with a bucket and a slash, such as `readings/{ID}/`")]
+    BucketFirst,
+    #[error("a slash or the end must follow `{ID}`, or one id could reach the keys of another")]
+    SlashAfterId,
+}
+
+/// Why a fleet's settings are invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FleetError {
+    #[error("keys: a fleet has at most {KEYS_MAX}")]
+    TooManyKeys,
+    #[error("write: a device can only read `{pattern}`")]
+    WritesDocument { pattern: Pattern },
+    #[error("a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write")]
+    TooManyPatterns,
+    #[error("rate: 1 to {RATE_MAX} requests a second")]
+    RateOutOfRange,
+    #[error("volume: at least 1 MiB an hour, or 0 for no limit")]
+    VolumeTooSmall,
+}
+
 /// A slash ends the id in every pattern, so an id without one reaches no key of another id. The
 /// error does not repeat the id.
-pub fn check_id(id: &str) -> Result<(), String> {
+pub fn check_id(id: &str) -> Result<(), InvalidDeviceId> {
     let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
         && !id.contains(|c: char| c == '/' || c.is_control());
     if !is_valid {
-        return Err(format!(
-            "a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character"
-        ));
+        return Err(InvalidDeviceId);
     }
     Ok(())
 }
 
 /// Checks the name to which a token can be bound.
-pub fn check_site_name(name: &str) -> Result<(), String> {
+pub fn check_site_name(name: &str) -> Result<(), InvalidSiteName> {
     let is_plain =
         |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     let is_valid = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
     if !is_valid {
-        return Err(format!(
-            "a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`"
-        ));
+        return Err(InvalidSiteName);
     }
     Ok(())
 }
@@ -122,34 +169,37 @@ impl Target<'_> {
 }
 
 impl Pattern {
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, PatternError> {
         let (head, tail) = text
             .split_once(ID)
             .map_or((text, None), |(head, tail)| (head, Some(tail)));
-        let invalid = |rule: &str| Err(format!("`{}` is no pattern: {rule}", text.escape_debug()));
+        let invalid = |rule| {
+            Err(PatternError::Malformed {
+                text: text.to_owned(),
+                rule,
+            })
+        };
 
         if text.len() > 2 * ID_BYTES_MAX {
-            return invalid("it has more than 256 bytes");
+            return invalid(PatternRule::Length);
         }
         if [head, tail.unwrap_or_default()]
             .iter()
             .any(|part| part.contains(['{', '}']))
         {
-            return invalid("it may have `{id}` once, and no other braces");
+            return invalid(PatternRule::Braces);
         }
         if text.starts_with(rights::SINK) {
-            return invalid("a device cannot pull a sink; make a token with `--only sink:NAME`");
+            return invalid(PatternRule::NoSink);
         }
         if tail.is_some() && text.starts_with(rights::DOCUMENT) {
-            return invalid("a document is the same for all devices, so its name has no `{id}`");
+            return invalid(PatternRule::NoIdInDocument);
         }
         if tail.is_some() && !head.contains('/') {
-            return invalid("it begins with a bucket and a slash, such as `readings/{id}/`");
+            return invalid(PatternRule::BucketFirst);
         }
         if tail.is_some_and(|tail| !tail.is_empty() && !tail.starts_with('/')) {
-            return invalid(
-                "a slash or the end must follow `{id}`, or one id could reach the keys of another",
-            );
+            return invalid(PatternRule::SlashAfterId);
         }
 
         Ok(Self {
@@ -242,24 +292,24 @@ impl Definition {
         }
     }
 
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), FleetError> {
         if self.keys.len() > KEYS_MAX {
-            return Err(format!("keys: a fleet has at most {KEYS_MAX}"));
+            return Err(FleetError::TooManyKeys);
         }
         if let Some(pattern) = self
             .write
             .iter()
             .find(|pattern| matches!(pattern.head.subject(), Subject::Document(_)))
         {
-            return Err(format!("write: a device can only read `{pattern}`"));
+            return Err(FleetError::WritesDocument {
+                pattern: pattern.clone(),
+            });
         }
         if self.read.len().max(self.write.len()) > PATTERNS_MAX {
-            return Err(format!(
-                "a fleet has at most {PATTERNS_MAX} patterns to read, and as many to write"
-            ));
+            return Err(FleetError::TooManyPatterns);
         }
         if !(1..=RATE_MAX).contains(&self.rate) {
-            return Err(format!("rate: 1 to {RATE_MAX} requests a second"));
+            return Err(FleetError::RateOutOfRange);
         }
         Ok(())
     }
@@ -335,11 +385,11 @@ impl Pace {
 }
 
 /// Checks a fleet's hourly volume, where 0 means no limit.
-pub fn check_volume(bytes_per_hour: u64) -> Result<(), String> {
+pub fn check_volume(bytes_per_hour: u64) -> Result<(), FleetError> {
     if bytes_per_hour == 0 || bytes_per_hour >= VOLUME_MIN {
         return Ok(());
     }
-    Err("volume: at least 1 MiB an hour, or 0 for no limit".to_owned())
+    Err(FleetError::VolumeTooSmall)
 }
 
 /// A leaky bucket for one device's written bytes. It drains by the fleet's volume each hour.

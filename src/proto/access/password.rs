@@ -27,22 +27,36 @@ const WALKS: [&str; 6] = [
 /// The shortest run of characters that counts as a walk.
 const WALK_PIECE: usize = 4;
 
+const ADVICE: &str = "take several unrelated words";
+
+/// Why a new password is refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PasswordError {
+    #[error(
+        "it has {PASSWORD_CHARS_MIN} characters at least and {PASSWORD_BYTES_MAX} bytes at most"
+    )]
+    Length,
+    #[error("it is one of those that are tried first; {ADVICE}")]
+    Common,
+    #[error("it repeats itself or follows a row of keys; {ADVICE}")]
+    Pattern,
+    #[error("it is little more than the name of the user or of this product; {ADVICE}")]
+    KnownName,
+}
+
 /// Checks a new password for this user. The error never contains the password.
-pub fn check(name: &str, password: &str) -> Result<(), String> {
+pub fn check(name: &str, password: &str) -> Result<(), PasswordError> {
     let chars = password.chars().count();
     if chars < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        return Err(format!(
-            "it has {PASSWORD_CHARS_MIN} characters at least and {PASSWORD_BYTES_MAX} bytes at most"
-        ));
+        return Err(PasswordError::Length);
     }
 
-    let refused = |reason: &str| Err(format!("{reason}; take several unrelated words"));
     let plain = password.to_lowercase();
     if is_common(&plain) {
-        return refused("it is one of those that are tried first");
+        return Err(PasswordError::Common);
     }
     if is_pattern(&plain) {
-        return refused("it repeats itself or follows a row of keys");
+        return Err(PasswordError::Pattern);
     }
 
     let mut without_known = plain.replace(PRODUCT, "");
@@ -50,7 +64,7 @@ pub fn check(name: &str, password: &str) -> Result<(), String> {
         without_known = without_known.replace(&name.to_lowercase(), "");
     }
     if without_known != plain && without_known.chars().count() < PASSWORD_CHARS_MIN {
-        return refused("it is little more than the name of the user or of this product");
+        return Err(PasswordError::KnownName);
     }
     Ok(())
 }

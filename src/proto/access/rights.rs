@@ -34,9 +34,25 @@ pub enum Subject<'a> {
     Sink(&'a str),
 }
 
+/// Why a text is not an [`Area`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AreaError {
+    #[error(
+        "`{}` is no part of the data: one whole name follows the colon, such as `document:hours`",
+        .text.escape_debug()
+    )]
+    InvalidName { text: String },
+    #[error(
+        "`{}` is no part of the data: it is a bucket, or a bucket, a slash and how its keys begin, such as \
+         `readings/site-7/`; or `document:NAME`, or `sink:NAME`",
+        .text.escape_debug()
+    )]
+    InvalidKeys { text: String },
+}
+
 impl Area {
     /// Parses `BUCKET`, `BUCKET/PREFIX`, `document:NAME` or `sink:NAME`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, AreaError> {
         match text
             .strip_prefix(DOCUMENT)
             .or_else(|| text.strip_prefix(SINK))
@@ -46,23 +62,19 @@ impl Area {
                 bucket: text.to_owned(),
                 prefix: String::new(),
             }),
-            Some(_) => Err(format!(
-                "`{}` is no part of the data: one whole name follows the colon, such as `document:hours`",
-                text.escape_debug()
-            )),
+            Some(_) => Err(AreaError::InvalidName {
+                text: text.to_owned(),
+            }),
         }
     }
 
     /// Parses `BUCKET` or `BUCKET/PREFIX`. The prefix is taken literally.
-    pub fn parse_keys(text: &str) -> Result<Self, String> {
+    pub fn parse_keys(text: &str) -> Result<Self, AreaError> {
         let (bucket, prefix) = text.split_once('/').unwrap_or((text, ""));
         if key::check_bucket_name(bucket).is_err() || prefix.len() > KEY_BYTES_MAX {
-            let rule = "it is a bucket, or a bucket, a slash and how its keys begin, such as `readings/site-7/`; or \
-                        `document:NAME`, or `sink:NAME`";
-            return Err(format!(
-                "`{}` is no part of the data: {rule}",
-                text.escape_debug()
-            ));
+            return Err(AreaError::InvalidKeys {
+                text: text.to_owned(),
+            });
         }
         Ok(Self {
             bucket: bucket.to_owned(),
@@ -103,12 +115,34 @@ pub struct Rights {
     pub only: Vec<Area>,
 }
 
+/// Why a token cannot have these rights.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RightsError {
+    #[error(transparent)]
+    Area(#[from] AreaError),
+    #[error(
+        "the scope {} is for users; a program calls the app with a fleet's token, or with the scope data",
+        .scope.name()
+    )]
+    UserScope { scope: Scope },
+    #[error(
+        "a token is limited to {TOKEN_AREAS_MAX} parts of the data at most, of {TOKEN_AREAS_BYTES_MAX} bytes together"
+    )]
+    TooManyAreas,
+    #[error(
+        "the scope {} opens more than data, so it cannot be limited to {}; leave out one of them",
+        .scope.name(),
+        describe(.areas)
+    )]
+    ScopeBeyondData { scope: Scope, areas: Vec<Area> },
+}
+
 impl Rights {
     /// Parses and checks the areas in `only`. Without any, the scopes apply to all data.
     pub fn new<'a>(
         scopes: Vec<Scope>,
         only: impl Iterator<Item = &'a str>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, RightsError> {
         let rights = Self {
             scopes,
             only: only.map(Area::parse).collect::<Result<_, _>>()?,
@@ -124,12 +158,9 @@ impl Rights {
     }
 
     /// Checks that the areas suit the scopes and are within their limits.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), RightsError> {
         if let Some(scope) = self.scopes.iter().find(|scope| scope.is_for_pages()) {
-            return Err(format!(
-                "the scope {} is for users; a program calls the app with a fleet's token, or with the scope data",
-                scope.name()
-            ));
+            return Err(RightsError::UserScope { scope: *scope });
         }
 
         let bytes: usize = self
@@ -138,17 +169,14 @@ impl Rights {
             .map(|area| area.bucket.len() + area.prefix.len())
             .sum();
         if self.only.len() > TOKEN_AREAS_MAX || bytes > TOKEN_AREAS_BYTES_MAX {
-            return Err(format!(
-                "a token is limited to {TOKEN_AREAS_MAX} parts of the data at most, of {TOKEN_AREAS_BYTES_MAX} bytes together"
-            ));
+            return Err(RightsError::TooManyAreas);
         }
 
         match self.scopes.iter().find(|scope| !scope.is_about_data()) {
-            Some(scope) if !self.only.is_empty() => Err(format!(
-                "the scope {} opens more than data, so it cannot be limited to {}; leave out one of them",
-                scope.name(),
-                describe(&self.only),
-            )),
+            Some(scope) if !self.only.is_empty() => Err(RightsError::ScopeBeyondData {
+                scope: *scope,
+                areas: self.only.clone(),
+            }),
             Some(_) | None => Ok(()),
         }
     }

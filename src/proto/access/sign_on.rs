@@ -28,19 +28,26 @@ fn hides_a_grant(group: &str) -> bool {
     first_words.filter_map(Scope::parse).next().is_some()
 }
 
+/// An item in a list of grants is not `GROUP=SCOPE`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
+    scope::describe(&Scope::ALL)
+)]
+pub struct InvalidGrant {
+    pub item: String,
+}
+
 /// Parses `GROUP=SCOPE,GROUP=SCOPE`.
-pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
+pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, InvalidGrant> {
     let grant = |item: &str| {
         let (group, scope) = item
             .rsplit_once('=')
             .filter(|(group, _)| !group.trim().is_empty() && !hides_a_grant(group))?;
         Some((group.trim().to_owned(), Scope::parse(scope.trim())?))
     };
-    let invalid = |item| {
-        format!(
-            "`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}",
-            scope::describe(&Scope::ALL)
-        )
+    let invalid = |item: &str| InvalidGrant {
+        item: item.to_owned(),
     };
     text.split(',')
         .map(str::trim)

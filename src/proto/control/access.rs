@@ -107,7 +107,10 @@ impl State {
 
     pub(super) fn add_token(&mut self, token: Token) -> Result<Applied, Refused> {
         check_name(&token.name)?;
-        token.rights.check().map_err(Refused::BadName)?;
+        token
+            .rights
+            .check()
+            .map_err(|error| Refused::BadName(error.to_string()))?;
 
         if self.tokens.values().any(|known| known.name == token.name) {
             return Err(Refused::Taken {

@@ -178,7 +178,8 @@ impl State {
 
     fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
         self.fleet(&name)?;
-        fleet::check_volume(bytes_per_hour).map_err(|why| Reason::Invalid.because(why))?;
+        fleet::check_volume(bytes_per_hour)
+            .map_err(|error| Reason::Invalid.because(error.to_string()))?;
         if self.fleet_volume(&name) == bytes_per_hour {
             return Ok(Applied::Unchanged);
         }
@@ -218,7 +219,7 @@ impl State {
         check_bucket_name(&name).map_err(|_other| Reason::Invalid.because(rule))?;
         definition
             .check()
-            .map_err(|why| Reason::Invalid.because(why))?;
+            .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
         // No device may reach the keys of another pattern, in any fleet, by the choice of its id.
         let others = self
@@ -271,7 +272,7 @@ impl State {
             return Err(Reason::Invalid.because(format!("ids: at most {IDS_AT_ONCE} at once")));
         }
         for id in &ids {
-            fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;
+            fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
         let known = &self.fleet(name)?.blocked;

@@ -193,14 +193,28 @@ impl VoterSelection<'_> {
     }
 }
 
-/// Checks that the group keeps a majority without this voter while others are down. The error
-/// explains the numbers.
+/// Removing a voter would leave too few voters that are up. Machines are named by their labels.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{machine} is one of {voters} voters of the control group, and {gone} is down: without it {left} would be left of \
+     the {needed} that a change needs; nothing was changed; bring {gone} back first, or wait until it is replaced",
+    gone = .down.join(" and ")
+)]
+pub struct MajorityAtRisk {
+    pub machine: String,
+    pub voters: usize,
+    pub down: Vec<String>,
+    pub left: usize,
+    pub needed: usize,
+}
+
+/// Checks that the group keeps a majority without this voter while others are down.
 pub fn may_remove(
     state: &State,
     node: NodeId,
     voters: &BTreeSet<NodeId>,
     down: &BTreeSet<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), MajorityAtRisk> {
     let left = voters
         .iter()
         .filter(|voter| **voter != node && !down.contains(voter))
@@ -214,17 +228,16 @@ pub fn may_remove(
         return Ok(());
     }
 
-    let gone: Vec<_> = gone
-        .into_iter()
-        .map(|voter| state.machine_label(*voter))
-        .collect();
-    let gone = gone.join(" and ");
-    Err(format!(
-        "{} is one of {} voters of the control group, and {gone} is down: without it {left} would be left of the \
-         {needed} that a change needs; nothing was changed; bring {gone} back first, or wait until it is replaced",
-        state.machine_label(node),
-        voters.len(),
-    ))
+    Err(MajorityAtRisk {
+        machine: state.machine_label(node),
+        voters: voters.len(),
+        down: gone
+            .into_iter()
+            .map(|voter| state.machine_label(*voter))
+            .collect(),
+        left,
+        needed,
+    })
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ pub const TABLE_BYTES_MAX: usize = 240 * 1024;
 /// The largest table as a client sends it.
 pub const SENT_BYTES_MAX: usize = 1024 * 1024;
 const FIELD_BYTES_MAX: usize = 1024;
+const EXAMPLE: &str = r#"{"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -50,42 +51,74 @@ pub struct RoutingTable<'t> {
     rules: Vec<&'t RawValue>,
 }
 
+/// Why a text is not a routing table. Rules are numbered from 1.
+#[derive(Debug, thiserror::Error)]
+pub enum TableError {
+    #[error("{0}; a table is {EXAMPLE}")]
+    Malformed(#[source] serde_json::Error),
+    #[error("rule {number}: {}", without_position(.source))]
+    MalformedRule {
+        number: usize,
+        source: serde_json::Error,
+    },
+    /// `path` is cut to a length that suits a message.
+    #[error("rule {number} (`{}`): {source}", .path.escape_debug())]
+    InvalidRule {
+        number: usize,
+        path: String,
+        source: RuleError,
+    },
+}
+
+/// Why a rule cannot be part of a routing table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    #[error("`path` may have {FIELD_BYTES_MAX} bytes")]
+    PathTooLong,
+    #[error("`path` begins with a slash, and may have a `*` only at its end")]
+    InvalidPath,
+    #[error("rule {earlier} has the same path")]
+    DuplicatePath { earlier: usize },
+    #[error("`to` may have {FIELD_BYTES_MAX} bytes")]
+    TargetTooLong,
+    #[error("`to` names no bucket; write bucket:stations")]
+    InvalidBucket,
+    #[error("`to` is an http or https URL, or bucket:NAME")]
+    UnknownScheme,
+    #[error("`to` needs a host and perhaps a port, without a user or password")]
+    InvalidAuthority,
+    #[error("the request's path is appended to `to`, so it has no query, fragment or space")]
+    InvalidUrlPath,
+}
+
+/// Drops an error's line and column, which are relative to the rule and not to the table.
+fn without_position(error: &serde_json::Error) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.find(" at line ").unwrap_or(text.len()));
+    text
+}
+
 impl Table {
     /// The error names the first bad rule.
-    pub fn parse(text: &[u8]) -> Result<Self, String> {
-        let form = r#"a table is {"rules":[{"path":"/stations/*","to":"https://host/api"}]}"#;
-        let sent: RoutingTable<'_> =
-            serde_json::from_slice(text).map_err(|error| format!("{error}; {form}"))?;
+    pub fn parse(text: &[u8]) -> Result<Self, TableError> {
+        let sent: RoutingTable<'_> = serde_json::from_slice(text).map_err(TableError::Malformed)?;
 
         let mut table = Self::default();
         for (at, raw) in sent.rules.into_iter().enumerate() {
-            let rule: Rule = serde_json::from_str(raw.get()).map_err(|error| {
-                // The error's line and column are relative to the rule, so they are dropped.
-                format!(
-                    "rule {}: {}",
-                    at + 1,
-                    error
-                        .to_string()
-                        .split(" at line ")
-                        .next()
-                        .unwrap_or_default()
-                )
+            let number = at + 1;
+            let rule: Rule = serde_json::from_str(raw.get())
+                .map_err(|source| TableError::MalformedRule { number, source })?;
+            let path: String = rule.path.chars().take(80).collect();
+            table.add(rule).map_err(|source| TableError::InvalidRule {
+                number,
+                path,
+                source,
             })?;
-            let named = format!(
-                "rule {} (`{}`)",
-                at + 1,
-                rule.path
-                    .chars()
-                    .take(80)
-                    .collect::<String>()
-                    .escape_debug()
-            );
-            table.add(rule).map_err(|why| format!("{named}: {why}"))?;
         }
         Ok(table)
     }
 
-    fn add(&mut self, rule: Rule) -> Result<(), String> {
+    fn add(&mut self, rule: Rule) -> Result<(), RuleError> {
         rule.check_path()?;
         rule.check_target()?;
 
@@ -100,7 +133,9 @@ impl Table {
             &mut self.exact
         };
         if let Some(earlier) = rules.insert(start.as_bytes().to_vec(), self.rules.len()) {
-            return Err(format!("rule {} has the same path", earlier + 1));
+            return Err(RuleError::DuplicatePath {
+                earlier: earlier + 1,
+            });
         }
         self.rules.push(rule);
         Ok(())
@@ -150,31 +185,27 @@ pub fn decoded(sent: &str) -> Vec<u8> {
 }
 
 impl Rule {
-    pub fn check_path(&self) -> Result<(), String> {
+    pub fn check_path(&self) -> Result<(), RuleError> {
         if self.path.len() > FIELD_BYTES_MAX {
-            return Err(format!("`path` may have {FIELD_BYTES_MAX} bytes"));
+            return Err(RuleError::PathTooLong);
         }
 
         let start = self.start();
         if !start.starts_with('/') || start.contains('*') || start.contains(char::is_control) {
-            return Err(
-                "`path` begins with a slash, and may have a `*` only at its end".to_owned(),
-            );
+            return Err(RuleError::InvalidPath);
         }
         Ok(())
     }
 
-    pub fn check_target(&self) -> Result<(), String> {
+    pub fn check_target(&self) -> Result<(), RuleError> {
         if self.to.len() > FIELD_BYTES_MAX {
-            return Err(format!("`to` may have {FIELD_BYTES_MAX} bytes"));
+            return Err(RuleError::TargetTooLong);
         }
 
         match self.to.strip_prefix("bucket:") {
-            Some(area) if Area::parse_keys(area).is_err() => {
-                Err("`to` names no bucket; write bucket:stations".to_owned())
-            }
+            Some(area) if Area::parse_keys(area).is_err() => Err(RuleError::InvalidBucket),
             Some(_) => Ok(()),
-            None => Ok(check_url(&self.to)?),
+            None => check_url(&self.to),
         }
     }
 
@@ -234,11 +265,11 @@ impl Rule {
     }
 }
 
-fn check_url(url: &str) -> Result<(), &'static str> {
+fn check_url(url: &str) -> Result<(), RuleError> {
     let rest = url
         .strip_prefix("https://")
         .or_else(|| url.strip_prefix("http://"));
-    let rest = rest.ok_or("`to` is an http or https URL, or bucket:NAME")?;
+    let rest = rest.ok_or(RuleError::UnknownScheme)?;
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
 
     let (host, port) = authority
@@ -258,16 +289,14 @@ fn check_url(url: &str) -> Result<(), &'static str> {
         }
     };
     if !is_host || port.starts_with('+') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
-        return Err("`to` needs a host and perhaps a port, without a user or password");
+        return Err(RuleError::InvalidAuthority);
     }
 
     if !path
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && !b"?#\\".contains(&byte))
     {
-        return Err(
-            "the request's path is appended to `to`, so it has no query, fragment or space",
-        );
+        return Err(RuleError::InvalidUrlPath);
     }
     Ok(())
 }
@@ -278,9 +307,9 @@ mod tests {
     use proptest::test_runner::RngSeed;
     use serde_json::json;
 
-    use super::{Rule, Table, Target};
+    use super::{Rule, Table, TableError, Target};
 
-    fn table(rules: &[(&str, &str)]) -> Result<Table, String> {
+    fn table(rules: &[(&str, &str)]) -> Result<Table, TableError> {
         let rules: Vec<_> = rules
             .iter()
             .map(|(path, to)| json!({ "path": path, "to": to }))
@@ -343,11 +372,15 @@ mod tests {
             .into_iter()
             .chain(["b", "/a*b", "/a"].map(|path| (path, "http://h")));
         for rule in bad {
-            let refused = table(&[("/a", "https://[::1]:8/x/"), rule]).unwrap_err();
+            let refused = table(&[("/a", "https://[::1]:8/x/"), rule])
+                .unwrap_err()
+                .to_string();
             assert!(refused.starts_with("rule 2 (`"), "{rule:?}: {refused}");
         }
         assert_eq!(
-            Table::parse(br#"{"rules":[{"path":"/a"}]}"#).unwrap_err(),
+            Table::parse(br#"{"rules":[{"path":"/a"}]}"#)
+                .unwrap_err()
+                .to_string(),
             "rule 1: missing field `to`"
         );
     }

@@ -1,7 +1,6 @@
 //! Parses the setting `hub_url`. No error quotes it, because it holds the site's token.
 
 const SITE_BYTES_MAX: usize = 64;
-const FORMAT_HINT: &str = "write it as https://SITE:TOKEN@HOST, or as mailto:ADDRESS";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum HubAddress<'a> {
@@ -9,28 +8,45 @@ pub enum HubAddress<'a> {
     Mail(&'a str),
 }
 
+/// Why a text is not a [`HubAddress`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    #[error("write it as https://SITE:TOKEN@HOST, or as mailto:ADDRESS")]
+    Malformed,
+    #[error("give one mail address after mailto:")]
+    InvalidMailbox,
+    #[error("its port is not a number up to 65535")]
+    InvalidPort,
+    #[error("leave `/app` out; the address ends with the hub's host and port")]
+    AppPath,
+    #[error("the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`")]
+    InvalidSite,
+    #[error("its token is not one of `ringfort fleet token`; check that you have copied all of it")]
+    InvalidToken,
+}
+
 impl<'a> HubAddress<'a> {
-    pub fn parse(url: &'a str) -> Result<Self, String> {
+    pub fn parse(url: &'a str) -> Result<Self, AddressError> {
         if let Some(address) = url.strip_prefix("mailto:") {
             let is_plain = address.contains('@') && !address.contains([':', '?', ',', ' ']);
             return if is_plain {
                 Ok(Self::Mail(address))
             } else {
-                Err("give one mail address after mailto:".into())
+                Err(AddressError::InvalidMailbox)
             };
         }
 
         let rest = url
             .strip_prefix("https://")
             .or_else(|| url.strip_prefix("http://"))
-            .ok_or(FORMAT_HINT)?;
-        let (credentials, host_and_path) = rest.split_once('@').ok_or(FORMAT_HINT)?;
-        let (site, token) = credentials.split_once(':').ok_or(FORMAT_HINT)?;
+            .ok_or(AddressError::Malformed)?;
+        let (credentials, host_and_path) = rest.split_once('@').ok_or(AddressError::Malformed)?;
+        let (site, token) = credentials.split_once(':').ok_or(AddressError::Malformed)?;
         if host_and_path.is_empty()
             || host_and_path.starts_with(['/', ':'])
             || host_and_path.contains(['@', '?', '#', ' '])
         {
-            return Err(FORMAT_HINT.to_owned());
+            return Err(AddressError::Malformed);
         }
 
         let (authority, path) = host_and_path.split_once('/').unwrap_or((host_and_path, ""));
@@ -39,21 +55,17 @@ impl<'a> HubAddress<'a> {
             .map(|(_, port)| port)
             .filter(|port| !port.ends_with(']'));
         if port.is_some_and(|port| port.parse::<u16>().is_err()) {
-            return Err("its port is not a number up to 65535".to_owned());
+            return Err(AddressError::InvalidPort);
         }
         if matches!(path.trim_end_matches('/'), "app" | "app/check-in") {
-            return Err(
-                "leave `/app` out; the address ends with the hub's host and port".to_owned(),
-            );
+            return Err(AddressError::AppPath);
         }
 
         if site.len() > SITE_BYTES_MAX || !is_plain_name(site) {
-            return Err(format!(
-                "the site's name has 1 to {SITE_BYTES_MAX} letters, digits and `-_.`"
-            ));
+            return Err(AddressError::InvalidSite);
         }
         if token.split('.').count() != 3 || !is_plain_name(token) {
-            return Err("its token is not one of `ringfort fleet token`; check that you have copied all of it".into());
+            return Err(AddressError::InvalidToken);
         }
         Ok(Self::Http { site, token })
     }

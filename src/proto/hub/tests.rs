@@ -319,7 +319,7 @@ fn an_address_names_its_site_and_no_error_quotes_its_token() {
         "mailto:a@b?subject=s3cret",
     ] {
         assert!(
-            HubAddress::parse(url).is_err_and(|why| !why.contains("s3cret")),
+            HubAddress::parse(url).is_err_and(|error| !error.to_string().contains("s3cret")),
             "{url}"
         );
     }

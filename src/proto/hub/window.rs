@@ -9,8 +9,6 @@ const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u16 = 24 * 60;
 /// The minimum length of a window. A shorter one could pass between two check-ins that fail.
 const MINUTES_MIN: u16 = 15;
-const FORMAT_HINT: &str =
-    "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
 
 /// A weekly window, written as `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs
 /// to the day on which it opens.
@@ -21,6 +19,21 @@ pub struct Window {
     opens_minute: u16,
     length_minutes: u16,
     zone: TimeZone,
+}
+
+/// Why a text is not a [`Window`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum WindowError {
+    #[error(
+        "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC"
+    )]
+    Malformed,
+    #[error("a window lasts at least {MINUTES_MIN} minutes; a whole day is 00:00-24:00")]
+    TooShort,
+    #[error("`{zone}` is no time zone; write it as Europe/Berlin or UTC")]
+    UnknownZone { zone: String },
+    #[error("write days as Sun, as Sat,Sun or as Mon-Fri")]
+    InvalidDays,
 }
 
 impl Window {
@@ -46,45 +59,43 @@ impl Window {
 }
 
 impl FromStr for Window {
-    type Err = String;
+    type Err = WindowError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, WindowError> {
         // Word processors turn a hyphen into a dash.
         let text = text.replace('–', "-");
         let words = Vec::from_iter(text.split_whitespace());
         let hours_index = words
             .iter()
             .position(|word| word.contains(':'))
-            .ok_or(FORMAT_HINT)?;
+            .ok_or(WindowError::Malformed)?;
         let (days, hours, zone) = match words.split_at(hours_index) {
             (days, [hours]) => (days, hours, "UTC"),
             (days, [hours, zone]) => (days, hours, *zone),
-            _ => return Err(FORMAT_HINT.to_owned()),
+            _ => return Err(WindowError::Malformed),
         };
 
-        let (opens, closes) = hours.split_once('-').ok_or(FORMAT_HINT)?;
+        let (opens, closes) = hours.split_once('-').ok_or(WindowError::Malformed)?;
         let (opens, closes) = parse_minute_of_day(opens)
             .zip(parse_minute_of_day(closes))
-            .ok_or(FORMAT_HINT)?;
+            .ok_or(WindowError::Malformed)?;
         let length_minutes = if closes >= opens {
             closes - opens
         } else {
             closes + DAY_MINUTES - opens
         };
         if length_minutes < MINUTES_MIN || opens == DAY_MINUTES {
-            return Err(format!(
-                "a window lasts at least {MINUTES_MIN} minutes; a whole day is 00:00-24:00"
-            ));
+            return Err(WindowError::TooShort);
         }
 
         let found = TimeZoneDatabase::bundled()
             .get(zone)
             .ok()
             .filter(|zone| zone.iana_name().is_some());
-        let zone = found
-            .ok_or_else(|| format!("`{zone}` is no time zone; write it as Europe/Berlin or UTC"))?;
-        let days =
-            parse_days(&days.join(",")).ok_or("write days as Sun, as Sat,Sun or as Mon-Fri")?;
+        let zone = found.ok_or_else(|| WindowError::UnknownZone {
+            zone: zone.to_owned(),
+        })?;
+        let days = parse_days(&days.join(",")).ok_or(WindowError::InvalidDays)?;
         Ok(Self {
             days,
             opens_minute: opens,

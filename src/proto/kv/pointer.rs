@@ -6,8 +6,13 @@ use serde::Deserialize;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
+/// A JSON pointer has a `~` that begins no escape.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("in a JSON pointer, write `~` as `~0` and `/` as `~1`")]
+pub struct InvalidPointer;
+
 /// The path of a field, given as a pointer or as the plain name of a top-level field.
-pub fn of_field(field: &str) -> Result<Vec<String>, String> {
+pub fn of_field(field: &str) -> Result<Vec<String>, InvalidPointer> {
     let Some(pointer) = field.strip_prefix('/') else {
         return Ok(vec![field.to_owned()]);
     };
@@ -16,7 +21,7 @@ pub fn of_field(field: &str) -> Result<Vec<String>, String> {
         .skip(1)
         .any(|rest| !rest.starts_with(['0', '1']))
     {
-        return Err("in a JSON pointer, write `~` as `~0` and `/` as `~1`".to_owned());
+        return Err(InvalidPointer);
     }
     Ok(pointer
         .split('/')

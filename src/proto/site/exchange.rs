@@ -22,7 +22,7 @@ use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
-use ringfort_base::codec::{self, Blob};
+use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::{ClusterId, PartitionId};
 use ringfort_base::limits::MERGED_BYTES_MAX;
 
@@ -53,20 +53,24 @@ pub struct Frame<T> {
     pub body: T,
 }
 
+/// Why a message from another site cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    #[error("this is no message of a site that this release can read: {0}")]
+    Decode(#[from] DecodeError),
+    #[error("one site uses format level {}; update the other site", .level.0)]
+    NewerLevel { level: Level },
+}
+
 impl<T: Serialize + DeserializeOwned> Frame<T> {
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, self)
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes).map_err(|error| {
-            format!("this is no message of a site that this release can read: {error}")
-        })?;
+    pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
+        let frame: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
         if frame.level > Level::NEWEST {
-            return Err(format!(
-                "one site uses format level {}; update the other site",
-                frame.level.0
-            ));
+            return Err(FrameError::NewerLevel { level: frame.level });
         }
         Ok(frame)
     }

@@ -228,6 +228,7 @@ fn a_line_survives_a_mail_program_and_a_damaged_one_is_refused() {
     assert!(
         Frame::<u8>::decode(&newer.encode())
             .unwrap_err()
+            .to_string()
             .contains("update")
     );
 }

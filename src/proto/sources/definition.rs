@@ -51,12 +51,21 @@ pub struct TableOptions {
     pub skip_footer: Option<u32>,
 }
 
+/// Why [`TableOptions`] are invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum TableOptionsError {
+    #[error("skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows")]
+    FooterTooLong,
+    #[error(
+        "no_header: name each column, as in `id,name`, with at most {COLUMN_NAMES_BYTES_MAX} bytes"
+    )]
+    InvalidColumnNames,
+}
+
 impl TableOptions {
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), TableOptionsError> {
         if self.skip_footer > Some(FOOTER_ROWS_MAX) {
-            return Err(format!(
-                "skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows"
-            ));
+            return Err(TableOptionsError::FooterTooLong);
         }
 
         let is_invalid = |names: &String| {
@@ -64,9 +73,7 @@ impl TableOptions {
                 || names.split(',').any(|name| name.trim().is_empty())
         };
         if self.no_header.as_ref().is_some_and(is_invalid) {
-            return Err(format!(
-                "no_header: name each column, as in `id,name`, with at most {COLUMN_NAMES_BYTES_MAX} bytes"
-            ));
+            return Err(TableOptionsError::InvalidColumnNames);
         }
         Ok(())
     }
@@ -188,7 +195,7 @@ impl Document {
         definition
             .table
             .check()
-            .map_err(|reason| Reason::Invalid.because(reason))?;
+            .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
         let secret = self.secret.as_ref().map_or("", Secret::reveal);
         if secret.len() > SECRET_BYTES_MAX

@@ -18,7 +18,7 @@ use crate::import::{columns, exported, layout, table, wrapper};
 use ringfort_base::codec::Blob;
 use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
-use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::key::{Key, KeyError};
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::sources::definition::TableOptions;
 
@@ -345,7 +345,10 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
     layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
     let separator = shape.separator.or(named);
 
-    shape.table.check().map_err(content_error)?;
+    shape
+        .table
+        .check()
+        .map_err(|error| content_error(error.to_string()))?;
     if let Some(names) = &shape.table.no_header {
         return open_headless_table(text, names, (separator, u64::from(skipped) + 1), shape);
     }
@@ -660,21 +663,35 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
 /// byte.
 fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
-    let key = key_of(&parse_fields(text)?, key, number).map_err(|reason| (1, reason))?;
+    let key = key_of(&parse_fields(text)?, key, number).map_err(|error| (1, error.to_string()))?;
     Ok(Entry {
         key,
         values: vec![json_put_action(text.to_vec())],
     })
 }
 
+/// Why a JSON row has no key.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RowKeyError {
+    #[error("there is no field `{name}`")]
+    MissingField { name: String },
+    #[error("the field `{name}` is neither text nor a number")]
+    NotScalar { name: String },
+    #[error(transparent)]
+    Invalid(KeyError),
+}
+
 /// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names.
 /// `number` is the value of `:row`.
-pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
+pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, RowKeyError> {
     let part = |name: &str| match find(fields, name) {
-        Some(value) => scalar_text(value)
-            .ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
+        Some(value) => scalar_text(value).ok_or_else(|| RowKeyError::NotScalar {
+            name: name.to_owned(),
+        }),
         None if name == ROW_NUMBER => Ok(number.to_string()),
-        None => Err(format!("there is no field `{name}`")),
+        None => Err(RowKeyError::MissingField {
+            name: name.to_owned(),
+        }),
     };
     let parts = if key.contains(',') && find(fields, key).is_none() {
         key.split(',')
@@ -684,7 +701,7 @@ pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<
     } else {
         vec![part(key)?]
     };
-    Key::new(columns::join(&parts)).map_err(|error| error.to_string())
+    Key::new(columns::join(&parts)).map_err(RowKeyError::Invalid)
 }
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;

@@ -19,7 +19,7 @@ use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Kind, NO_TTL};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
-use ringfort_proto::kv::object::apply::SIBLINGS_MAX;
+use ringfort_proto::kv::object::apply::{Refusal, SIBLINGS_MAX};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 
@@ -35,6 +35,27 @@ const INDEX_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns the text of a row, to help the user fix the file.
 type RowText<'t> = &'t dyn Fn() -> String;
+
+/// Why a row does not fit its bucket, or exceeds the limits of a write.
+#[derive(Debug, thiserror::Error)]
+enum RowRefusal {
+    #[error(
+        "the key has {count} values side by side, and a bucket of kind {} keeps one",
+        .kind.name()
+    )]
+    SiblingsNotKept { count: usize, kind: Kind },
+    #[error(
+        "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
+         values or {} MiB; merge them first, or restore a backup",
+        RECORD_BYTES_MAX >> 20
+    )]
+    SiblingLimit { count: usize, bytes: usize },
+    /// `rule` says why the bucket has no TTL.
+    #[error("the value expires, but {rule}")]
+    Expires { rule: &'static str },
+    #[error(transparent)]
+    Record(#[from] Refusal),
+}
 
 pub struct Progress {
     to: mpsc::Sender<ImportProgress>,
@@ -174,7 +195,7 @@ impl ImportWriter {
         self.begin_row()?;
         match self.normalize(entry) {
             Ok((entry, None)) => self.store_values(line, entry),
-            Ok((_, Some(reason))) | Err(reason) => self.reject(line, reason, text()),
+            Ok((_, Some(refusal))) | Err(refusal) => self.reject(line, refusal.to_string(), text()),
         }
     }
 
@@ -248,14 +269,11 @@ impl ImportWriter {
     /// Normalizes a row to what its bucket would return, so that a second import finds it
     /// unchanged. Also returns the write limit that it exceeds, if any. Fails if the bucket cannot
     /// hold it at all.
-    fn normalize(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
+    fn normalize(&self, mut entry: Entry) -> Result<(Entry, Option<RowRefusal>), RowRefusal> {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
         if count > 1 && kind != Kind::Siblings {
-            return Err(format!(
-                "the key has {count} values side by side, and a bucket of kind {} keeps one",
-                kind.name()
-            ));
+            return Err(RowRefusal::SiblingsNotKept { count, kind });
         }
 
         let exceeded_limit = match (kind, entry.values.as_mut_slice()) {
@@ -267,7 +285,7 @@ impl ImportWriter {
                     },
                 ],
             ) => {
-                return Err(format!("the value expires, but {NO_TTL}"));
+                return Err(RowRefusal::Expires { rule: NO_TTL });
             }
             (Kind::Map, [record]) => self.normalize_record(record)?,
             (Kind::Siblings, siblings) => exceeded_sibling_limit(siblings),
@@ -276,7 +294,7 @@ impl ImportWriter {
         Ok((entry, exceeded_limit))
     }
 
-    fn normalize_record(&self, record: &mut Action) -> Result<Option<String>, String> {
+    fn normalize_record(&self, record: &mut Action) -> Result<Option<RowRefusal>, RowRefusal> {
         let Action::Put {
             content_type,
             body,
@@ -286,17 +304,17 @@ impl ImportWriter {
             return Ok(None);
         };
         let view = self.kv.view();
-        if let Some(why) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
-            return Err(format!("the value expires, but {why}"));
+        if let Some(rule) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
+            return Err(RowRefusal::Expires { rule });
         }
 
-        let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
+        let json = map::normal(&body.0)?;
         // The limits apply separately to the fields that replicas merge and to the strongly
         // consistent ones.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
                 let (merged, strong) = map::split(&json, names);
-                map::patch_plain(None, &strong).map_err(|refusal| refusal.to_string())?;
+                map::patch_plain(None, &strong)?;
                 map::check_put(merged.as_bytes())
             }
             None => map::check_put(json.as_bytes()),
@@ -304,7 +322,7 @@ impl ImportWriter {
 
         map::JSON.clone_into(content_type);
         *body = Blob(json.into_bytes().into());
-        Ok(within_limits.err().map(|refusal| refusal.to_string()))
+        Ok(within_limits.err().map(RowRefusal::Record))
     }
 
     /// Records the rejection of a row that is already counted in `report.rows`.
@@ -430,14 +448,9 @@ fn stored_bytes(value: &Action) -> usize {
 }
 
 /// Describes the write limit that these siblings exceed. `None` if they are within the limits.
-fn exceeded_sibling_limit(siblings: &[Action]) -> Option<String> {
+fn exceeded_sibling_limit(siblings: &[Action]) -> Option<RowRefusal> {
     let count = siblings.len();
     let bytes = siblings.iter().map(stored_bytes).sum::<usize>();
-    (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX).then(|| {
-        format!(
-            "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
-             values or {} MiB; merge them first, or restore a backup",
-            RECORD_BYTES_MAX >> 20
-        )
-    })
+    (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX)
+        .then_some(RowRefusal::SiblingLimit { count, bytes })
 }

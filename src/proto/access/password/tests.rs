@@ -22,7 +22,7 @@ fn what_is_tried_first_is_refused_however_it_is_dressed() {
         "trustno1",
         "kennwort",
     ] {
-        let refused = check("ann", bad).expect_err(bad);
+        let refused = check("ann", bad).expect_err(bad).to_string();
         assert!(!refused.contains(bad), "{bad}: {refused}");
         assert!(refused.contains("tried first"), "{bad}: {refused}");
     }

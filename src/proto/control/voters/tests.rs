@@ -168,8 +168,9 @@ fn with_two_members_left_the_leader_votes_alone() {
 
 #[test]
 fn the_second_of_three_voters_is_not_removed_while_one_is_down() {
-    let refused =
-        may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3])).unwrap_err();
+    let refused = may_remove(&State::default(), NodeId(2), &ids(&[1, 2, 3]), &ids(&[3]))
+        .unwrap_err()
+        .to_string();
     assert!(
         refused.contains("machine 2 is one of 3 voters"),
         "{refused}"

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{BYTES_MAX, ITEMS_MAX};
-use crate::kv::pointer;
+use crate::kv::pointer::{self, InvalidPointer};
 
 /// Levels of fields in a record.
 pub const DEPTH_MAX: usize = 8;
@@ -72,6 +72,52 @@ pub enum Fault {
     TooDeep,
 }
 
+/// Why a body is not a [`Patch`].
+#[derive(Debug, thiserror::Error)]
+pub enum PatchError {
+    #[error("the patch is not JSON: {0}")]
+    NotJson(#[source] serde_json::Error),
+    #[error("a patch is a JSON object with a member for each field")]
+    NotAnObject,
+    #[error("{}", Fault::NoObject)]
+    UnreadableMembers,
+    #[error(transparent)]
+    Pointer(#[from] InvalidPointer),
+    #[error("{}: {source}", named(.path))]
+    Operation {
+        path: Vec<String>,
+        source: OperationError,
+    },
+    #[error(
+        "{} needs an operation: {{\"add\":1}}, {{\"put\":[…]}}, {{\"remove\":[…]}}, {{\"set\":…}} or {{\"remove\":true}}; \
+         for plain values send `Content-Type: application/merge-patch+json`",
+        named(.path)
+    )]
+    NoOperation { path: Vec<String> },
+    #[error("{}: {}", named(.path), Fault::TooDeep)]
+    TooDeep { path: Vec<String> },
+    #[error("a patch changes at most {ITEMS_MAX} fields")]
+    TooManyFields,
+}
+
+/// Why the operations on one field are invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OperationError {
+    #[error("`{operator}` takes a whole number that fits 64 bits")]
+    NotAnInteger { operator: &'static str },
+    #[error("`{operator}` takes a list of texts, numbers or booleans")]
+    NotAList { operator: &'static str },
+    #[error("{}", Fault::TooManyItems)]
+    TooManyElements,
+    /// The operand of `remove` is neither a valid list nor `true`.
+    #[error("{0}, or `true`")]
+    Remove(Box<OperationError>),
+    #[error(
+        "give one operation: `add` with `least` and `most`, `put` with `remove`, `set`, or `remove`"
+    )]
+    Conflicting,
+}
+
 /// A field's name in a message.
 pub fn named(path: &[String]) -> String {
     let name = if let [only] = path {
@@ -101,12 +147,12 @@ pub fn compact(json: &str) -> String {
     compact
 }
 
-fn read_object(body: &[u8]) -> Result<String, String> {
+fn read_object(body: &[u8]) -> Result<String, PatchError> {
     let body = body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body);
     match serde_json::from_slice::<&RawValue>(body) {
         Ok(json) if json.get().starts_with('{') => Ok(compact(json.get())),
-        Ok(_) => Err("a patch is a JSON object with a member for each field".to_owned()),
-        Err(error) => Err(format!("the patch is not JSON: {error}")),
+        Ok(_) => Err(PatchError::NotAnObject),
+        Err(error) => Err(PatchError::NotJson(error)),
     }
 }
 
@@ -130,20 +176,15 @@ fn members(json: &str) -> Option<BTreeMap<String, &RawValue>> {
     serde_json::from_str(json).ok()
 }
 
-fn elements(operator: &str, list: &RawValue) -> Result<Vec<String>, String> {
+fn elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, OperationError> {
     let all = serde_json::from_str::<Vec<&RawValue>>(list.get()).ok();
     let all = all.filter(|all| {
         all.iter()
             .all(|one| !one.get().starts_with(['[', '{', 'n']))
     });
-    let all = all.ok_or_else(|| {
-        format!(
-            "`{word}` takes a list of texts, numbers or booleans",
-            word = operator
-        )
-    })?;
+    let all = all.ok_or(OperationError::NotAList { operator })?;
     if all.len() > ITEMS_MAX {
-        return Err(Fault::TooManyItems.to_string());
+        return Err(OperationError::TooManyElements);
     }
     Ok(all
         .into_iter()
@@ -152,61 +193,74 @@ fn elements(operator: &str, list: &RawValue) -> Result<Vec<String>, String> {
 }
 
 /// The changes of one object of operations.
-fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, String> {
-    let number = |operator: &str| {
+fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, OperationError> {
+    let number = |operator: &'static str| {
         let parsed = operators
             .get(operator)
             .map(|json| json.get().parse::<i64>())
             .transpose();
-        parsed.map_err(|_no_integer| {
-            format!(
-                "`{word}` takes a whole number that fits 64 bits",
-                word = operator
-            )
-        })
+        parsed.map_err(|_no_integer| OperationError::NotAnInteger { operator })
     };
     let has_only = |allowed: &[&str]| {
         operators
             .keys()
             .all(|operator| allowed.contains(&operator.as_str()))
     };
-    match (number("add")?, operators.get("set"), operators.get("remove")) {
-        (Some(amount), ..) if has_only(&["add", "least", "most"]) => {
-            Ok(vec![Change::Add { amount, least: number("least")?, most: number("most")? }])
-        }
+    match (
+        number("add")?,
+        operators.get("set"),
+        operators.get("remove"),
+    ) {
+        (Some(amount), ..) if has_only(&["add", "least", "most"]) => Ok(vec![Change::Add {
+            amount,
+            least: number("least")?,
+            most: number("most")?,
+        }]),
         (_, Some(json), _) if operators.len() == 1 => Ok(vec![Change::Set(json.get().to_owned())]),
-        (.., Some(json)) if operators.len() == 1 && json.get() == "true" => Ok(vec![Change::Remove]),
+        (.., Some(json)) if operators.len() == 1 && json.get() == "true" => {
+            Ok(vec![Change::Remove])
+        }
         (.., take) if has_only(&["put", "remove"]) => {
-            let take = take.map(|list| elements("remove", list).map(Change::Take).map_err(|why| why + ", or `true`"));
-            take.into_iter().chain(operators.get("put").map(|list| elements("put", list).map(Change::Put))).collect()
+            let take = take.map(|list| {
+                elements("remove", list)
+                    .map(Change::Take)
+                    .map_err(|error| OperationError::Remove(Box::new(error)))
+            });
+            take.into_iter()
+                .chain(
+                    operators
+                        .get("put")
+                        .map(|list| elements("put", list).map(Change::Put)),
+                )
+                .collect()
         }
-        _ => {
-            Err("give one operation: `add` with `least` and `most`, `put` with `remove`, `set`, or `remove`".to_owned())
-        }
+        _ => Err(OperationError::Conflicting),
     }
 }
 
 impl Patch {
     /// Parses `{"visits":{"add":1},"address":{"city":{"set":"Bonn"}}}`. A name that begins with `/`
     /// is a JSON pointer. The error names the field.
-    pub fn of_operations(body: &[u8]) -> Result<Self, String> {
+    pub fn of_operations(body: &[u8]) -> Result<Self, PatchError> {
         let json = read_object(body)?;
         let mut patch = Self::default();
-        for (name, value) in members(&json).ok_or(Fault::NoObject.to_string())? {
+        for (name, value) in members(&json).ok_or(PatchError::UnreadableMembers)? {
             patch.read_operations(pointer::of_field(&name)?, value.get())?;
         }
         Ok(patch)
     }
 
-    fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), String> {
+    fn read_operations(&mut self, path: Vec<String>, json: &str) -> Result<(), PatchError> {
         match members(json).filter(|members| !members.is_empty()) {
             Some(operators)
                 if operators
                     .keys()
                     .any(|operator| OPERATORS.contains(&operator.as_str())) =>
             {
-                let changes =
-                    changes(&operators).map_err(|why| format!("{}: {why}", named(&path)))?;
+                let changes = changes(&operators).map_err(|source| PatchError::Operation {
+                    path: path.clone(),
+                    source,
+                })?;
                 for change in changes {
                     self.push(path.clone(), change)?;
                 }
@@ -217,12 +271,8 @@ impl Patch {
                     self.read_operations([path.clone(), vec![name]].concat(), value.get())
                 })
             }
-            Some(_) => Err(format!("{}: {}", named(&path), Fault::TooDeep)),
-            None => Err(format!(
-                "{} needs an operation: {{\"add\":1}}, {{\"put\":[…]}}, {{\"remove\":[…]}}, {{\"set\":…}} or {{\"remove\":true}}; \
-                 for plain values send `Content-Type: application/merge-patch+json`",
-                named(&path)
-            )),
+            Some(_) => Err(PatchError::TooDeep { path }),
+            None => Err(PatchError::NoOperation { path }),
         }
     }
 
@@ -235,14 +285,14 @@ impl Patch {
     }
 
     /// Parses a JSON merge patch. The error names the field.
-    pub fn of_merge_patch(body: &[u8]) -> Result<Self, String> {
+    pub fn of_merge_patch(body: &[u8]) -> Result<Self, PatchError> {
         let mut patch = Self::default();
         patch.read_merge_patch(&[], &read_object(body)?)?;
         Ok(patch)
     }
 
-    fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), String> {
-        for (name, value) in members(json).ok_or(Fault::NoObject.to_string())? {
+    fn read_merge_patch(&mut self, parent: &[String], json: &str) -> Result<(), PatchError> {
+        for (name, value) in members(json).ok_or(PatchError::UnreadableMembers)? {
             let path = [parent, &[name]].concat();
             let json = value.get();
             if json.starts_with('{') {
@@ -257,12 +307,12 @@ impl Patch {
         Ok(())
     }
 
-    fn push(&mut self, path: Vec<String>, change: Change) -> Result<(), String> {
+    fn push(&mut self, path: Vec<String>, change: Change) -> Result<(), PatchError> {
         if path.len() > DEPTH_MAX || path.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-            return Err(format!("{}: {}", named(&path), Fault::TooDeep));
+            return Err(PatchError::TooDeep { path });
         }
         if self.edits.len() >= ITEMS_MAX {
-            return Err(format!("a patch changes at most {ITEMS_MAX} fields"));
+            return Err(PatchError::TooManyFields);
         }
         self.edits.push((path, change));
         Ok(())

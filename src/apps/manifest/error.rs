@@ -1,0 +1,103 @@
+//! The errors of `app.toml`.
+
+use std::io;
+
+use toml_edit::TomlError;
+
+use super::{FILE_BYTES_MAX, FILE_NAME, NAME_RULE};
+use ringfort_base::message::{cause, without_outcome};
+
+/// The error of whichever layer has refused an entry.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A file is not text in an encoding that editors use.
+#[derive(Debug, thiserror::Error)]
+#[error("{file}: {}; save it as UTF-8 text", cause(.source))]
+pub struct TextError {
+    pub file: String,
+    pub source: io::Error,
+}
+
+/// Why a manifest is refused, and where. Lines count from 1.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestError {
+    #[error("{FILE_NAME} has more than {} KiB", FILE_BYTES_MAX >> 10)]
+    TooLarge,
+    #[error(transparent)]
+    NotText(#[from] TextError),
+    #[error("{FILE_NAME}:{line}: {}", .source.message())]
+    Syntax { line: usize, source: Box<TomlError> },
+    /// A syntax error in a line with characters that a word processor has put in.
+    #[error(
+        "{FILE_NAME}:{line}: {}; this line has a no-break space or typographic quotes",
+        .source.message()
+    )]
+    PastedCharacters { line: usize, source: Box<TomlError> },
+    /// `path` is the entry's dotted key.
+    #[error("{FILE_NAME}:{line}: {path}: {}", without_outcome(.source))]
+    Entry {
+        line: usize,
+        path: String,
+        source: BoxError,
+    },
+}
+
+/// A rule of the manifest that an entry breaks. A message that begins with the name of a field
+/// is reported at that field's line.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Violation {
+    #[error("{NAME_RULE}")]
+    InvalidName,
+    #[error("an app has at most {max}")]
+    TooMany { max: usize },
+    #[error("declare the bucket too: [buckets.{bucket}]")]
+    UndeclaredBucket { bucket: String },
+    #[error("the package lacks {file}")]
+    MissingFile { file: String },
+    #[error("objects and `app:` need code")]
+    NoCode,
+    #[error("a class is named like its export, with letters, digits and _")]
+    InvalidClassName,
+    #[error("an app has at most 16 classes")]
+    TooManyClasses,
+    #[error("bucket: a name has 1 to 63 of a-z 0-9 . _ -")]
+    InvalidClassBucket,
+    #[error("bucket: a class needs a bucket of its own")]
+    SharedClassBucket,
+    #[error("bucket: its kind must be `strong`")]
+    ClassBucketNotStrong,
+    #[error("bucket: the indexes `due` and `alarms` belong to the class")]
+    ReservedIndex,
+    #[error("format: the first is 1")]
+    ZeroFormat,
+    #[error("a bucket of another kind has this name")]
+    NotAQueue,
+    #[error("to: write app:EXPORT")]
+    InvalidWorker,
+    #[error("dead: write app:EXPORT")]
+    InvalidDeadJobWorker,
+    #[error("missing field `to`")]
+    NoWorker,
+    #[error("at_once: give 1 to 64")]
+    ConcurrencyOutOfRange,
+    #[error("at_once: all queues together have at most 256")]
+    TooManyWorkers,
+    #[error("timeout: give 1s to 24h")]
+    InvalidTimeout,
+    #[error("give a size of at most 1MiB, such as \"256KiB\"")]
+    InvalidBodyLimit,
+    #[error("begin the file with a line such as name = \"metering\"")]
+    NoName,
+    #[error("give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")]
+    InvalidVersion,
+    #[error("name a file below the app's directory, such as \"keys/factory.pem\"")]
+    FileOutsideApp,
+    #[error("a package reaches every site, so it holds no secret; set it at the site")]
+    SecretInPackage,
+    #[error("missing field `bucket`")]
+    NoSourceBucket,
+    #[error("write app:EXPORT, or a URL")]
+    InvalidCall,
+    #[error("write one line of at most 500 bytes")]
+    InvalidAlarmText,
+}
