@@ -20,7 +20,8 @@ pub struct AppJob<'j> {
 
 /// Why a job gave no result. The messages are static, so that no app output reaches run histories
 /// or alarms.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub enum JobError {
     NotBegun(&'static str),
     Failed(&'static str),

@@ -14,6 +14,7 @@ use quick_cache::sync::Cache;
 use serde_json::json;
 
 use crate::files::Files;
+use crate::fleets::jwt::TokenError;
 use crate::fleets::last_seen::LastSeen;
 use crate::fleets::last_seen::table::Refusal;
 use crate::fleets::manage::FleetView;
@@ -70,13 +71,9 @@ struct VerifiedToken {
 /// Why a device's request is not admitted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AdmissionError {
-    /// The token is invalid. The message is meant for the device's developer.
-    Invalid(String),
+    Invalid(TokenError),
     Blocked,
-    TooFast {
-        rate: u32,
-        wait_s: u64,
-    },
+    TooFast { rate: u32, wait_s: u64 },
 }
 
 /// Whether a bearer token is a device's JWT. The other secrets of a cluster contain no dots.
@@ -292,16 +289,10 @@ impl VerifiedToken {
             .check_device(&self.device, now_ms)
             .map_err(|lapse| match lapse {
                 Lapse::Blocked => AdmissionError::Blocked,
-                Lapse::Expired => AdmissionError::Invalid("this token has expired".to_owned()),
-                Lapse::TooEarly => {
-                    AdmissionError::Invalid("this token's `nbf` lies in the future".to_owned())
-                }
-                Lapse::OtherSite => AdmissionError::Invalid(
-                    "this token's `aud` does not name this site's setting `site_name`".to_owned(),
-                ),
-                Lapse::Changed => {
-                    AdmissionError::Invalid("this token's fleet has changed".to_owned())
-                }
+                Lapse::Expired => AdmissionError::Invalid(TokenError::Expired),
+                Lapse::TooEarly => AdmissionError::Invalid(TokenError::TooEarly),
+                Lapse::OtherSite => AdmissionError::Invalid(TokenError::OtherSite),
+                Lapse::Changed => AdmissionError::Invalid(TokenError::FleetChanged),
             })?;
 
         let rate = self.device.definition.rate;

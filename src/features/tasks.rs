@@ -16,7 +16,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_TICK, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, BootTime, SteadyTime};
 use ringfort_kv::Keys;
-use ringfort_net::call::Endpoint;
+use ringfort_net::call::{Endpoint, EndpointError};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
@@ -133,7 +133,7 @@ impl TaskService {
         }
     }
 
-    fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
+    fn endpoint(&self, url: &str) -> Result<Endpoint, EndpointError> {
         Endpoint::new(url, &self.settings.borrow().may_call)
     }
 

@@ -19,7 +19,9 @@ use ringfort_proto::hub::{
     BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId,
 };
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::Settings;
+use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::worker;
 
 const TICK: Duration = Duration::from_secs(2);
@@ -32,6 +34,17 @@ const MAIL_SPACING_MS: u64 = 3_600_000;
 /// No mail leaves and the list is not read this soon after a start, so that restarts do not
 /// multiply them.
 const DAILY_FIRST_MS: u64 = 10 * 60_000;
+
+/// Why a check-in has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CheckInError {
+    #[error(transparent)]
+    Hub(#[from] HubError),
+    #[error(transparent)]
+    ReleaseList(#[from] VendorError),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+}
 
 /// The values whose change the vendor should learn of before the next regular check-in.
 #[derive(PartialEq, Eq)]
@@ -123,7 +136,7 @@ impl Hub {
 
     /// Fetches the current request and offers from the hub, or else from the list of releases. This
     /// installs nothing, so the hub must not count it as the trial of an offer.
-    pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
+    pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), CheckInError> {
         let result = self
             .contact_server(
                 settings,
@@ -134,15 +147,17 @@ impl Hub {
             )
             .await;
         if settings.hub.client.is_some() || settings.vendor.is_some() {
-            self.ledger
-                .record_check_in(Route::Server, result.clone().err());
+            self.ledger.record_check_in(
+                Route::Server,
+                result.as_ref().err().map(ToString::to_string),
+            );
         }
         result.map(drop)
     }
 
     /// Fetches the offers that the update window may install. Without `installs_now`, the hub could
     /// respond with a version that is on trial.
-    pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, String> {
+    pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, CheckInError> {
         self.contact_server(
             &self.configuration.now(),
             CheckInDetails {
@@ -251,8 +266,10 @@ impl Hub {
         timers.server.record(&result, now_ms());
         let skipped = watched.details.skipped.clone();
         timers.reported = Some(watched);
-        self.ledger
-            .record_check_in(Route::Server, result.clone().err());
+        self.ledger.record_check_in(
+            Route::Server,
+            result.as_ref().err().map(ToString::to_string),
+        );
 
         if let Ok(mut offers) = result {
             // The hub sends a skipped offer only for the banner, and has not chosen this site for
@@ -311,34 +328,28 @@ impl Hub {
         }
     }
 
-    async fn encode_summary(&self, details: CheckInDetails) -> Result<Vec<u8>, String> {
+    async fn encode_summary(&self, details: CheckInDetails) -> Result<Vec<u8>, NodeError> {
         let summary = Summary {
             check_in: Some(details),
             ..self.summaries.collect().await
         };
         self.has_reported_failing
             .store(summary.health == verdict::State::Failing, Ordering::Relaxed);
-        self.summaries
-            .encode(&summary)
-            .await
-            .map_err(|error| error.to_string())
+        self.summaries.encode(&summary).await
     }
 
-    async fn mail_summary(&self, settings: &Settings) -> Result<(), String> {
+    async fn mail_summary(&self, settings: &Settings) -> Result<(), CheckInError> {
         let Some(to) = &settings.hub.mail_to else {
             return Ok(());
         };
         let sending = async {
             let summary = self.encode_summary(self.details()).await?;
-            self.mailer
-                .mail_summary(to, summary)
-                .await
-                .map_err(|error| error.to_string())
+            self.mailer.mail_summary(to, summary).await
         };
 
-        let result = sending.await;
+        let result = sending.await.map_err(CheckInError::Node);
         self.ledger
-            .record_check_in(Route::Mail, result.clone().err());
+            .record_check_in(Route::Mail, result.as_ref().err().map(ToString::to_string));
         result
     }
 
@@ -348,15 +359,15 @@ impl Hub {
         &self,
         settings: &Settings,
         details: CheckInDetails,
-    ) -> Result<Vec<Offer>, String> {
+    ) -> Result<Vec<Offer>, CheckInError> {
         let _checking_in = self.checking_in.lock().await;
         let origin = ledger::origin(settings);
 
-        let request: Box<dyn FnOnce() -> Result<HubResponse, String> + Send> =
+        let request: Box<dyn FnOnce() -> Result<HubResponse, CheckInError> + Send> =
             match (settings.hub.client.clone(), settings.vendor.clone()) {
                 (Some(client), _) => {
                     let summary = self.encode_summary(details).await?;
-                    Box::new(move || client.check_in(summary))
+                    Box::new(move || Ok(client.check_in(summary)?))
                 }
                 (None, Some(list)) => Box::new(move || {
                     let id = list
@@ -378,9 +389,7 @@ impl Hub {
                 }),
                 (None, None) => return Ok(Vec::new()),
             };
-        let response = worker::block("checking in", move || Ok(request()))
-            .await
-            .map_err(|error| error.to_string())??;
+        let response = worker::block("checking in", move || Ok(request())).await??;
 
         let offers = response.offers.clone();
         let news = self

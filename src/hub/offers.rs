@@ -325,7 +325,7 @@ impl Hub {
         let offers = self
             .refresh_for_window()
             .await
-            .map_err(NodeError::Unsuitable)?;
+            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
         if !offers
             .iter()
             .any(|it| it.id == offer.id && it.file == offer.file)
@@ -414,9 +414,11 @@ impl Hub {
                 client
                     .download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data)
                     .map(Some)
+                    .map_err(|error| error.to_string())
             }),
             (None, None, Some(list)) => Box::new(move |data: &Path| {
                 list.fetch_newest_release(release::own(), Channel::Stable, Some(data))
+                    .map_err(|error| error.to_string())
             }),
             _ => return Err(withdrawn()),
         };
@@ -445,7 +447,7 @@ impl Hub {
                 client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
             let mut bytes = Vec::new();
             let read = downloaded
-                .map_err(NodeError::Unsuitable)?
+                .map_err(|error| NodeError::Unsuitable(error.to_string()))?
                 .read_to_end(&mut bytes);
             read.map_err(|source| NodeError::Io {
                 doing: "reading a package",

@@ -19,7 +19,8 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use url::Url;
 
-use crate::client::{Connection, Response, Stream};
+use crate::call::proxy_error::ProxyError;
+use crate::client::{BodyError, Connection, Response, Stream};
 use crate::{client, resolve};
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::proxy::Proxy;
@@ -68,12 +69,59 @@ pub struct Endpoint {
     pub proxy: Option<Proxy>,
 }
 
-#[derive(Debug)]
-pub struct RequestError {
-    pub text: String,
+/// Why a URL is no [`Endpoint`]. The message quotes at most its host and port.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EndpointError {
+    #[error("the address is not a URL")]
+    NotUrl,
+    #[error("write it as http://127.0.0.1:8000/path, without a user or password")]
+    Malformed,
+    #[error(
+        "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{address}\"]` \
+         in ringfort.toml, or `sudo ringfort config add may_call {address}`"
+    )]
+    NotAllowed { address: String },
+    #[error("a link-local address is not allowed")]
+    LinkLocal,
+}
+
+/// Why a redirect is not followed.
+#[derive(Debug, thiserror::Error)]
+pub enum RedirectError {
+    #[error("its new address is refused: {0}")]
+    Endpoint(#[from] EndpointError),
+    #[error("its new address has no HTTPS")]
+    Downgrade,
+    #[error("its new address is on this machine")]
+    Loopback,
+}
+
+/// Why a request on an open connection got no complete response from the server.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(transparent)]
+    Invalid(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error("the proxy {proxy} {}", ProxyError::LoginRequired)]
+    ProxyLogin { proxy: String },
+    /// `code` is an error code of Squid or RFC 9209.
+    #[error("the proxy responds with {status} {code:.40} in place of the server")]
+    ProxyPage { status: u16, code: String },
+}
+
+impl RequestError {
     /// Whether the server may have received the request. False if a proxy is known not to have
     /// forwarded it.
-    pub may_have_arrived: bool,
+    pub fn may_have_arrived(&self) -> bool {
+        match self {
+            Self::Invalid(_) | Self::Http(_) | Self::Body(_) => true,
+            Self::ProxyLogin { .. } => false,
+            Self::ProxyPage { code, .. } => !proxy_error::NOT_SENT_CODES.contains(&code.as_str()),
+        }
+    }
 }
 
 /// Why no connection was made. The server has received no request.
@@ -90,8 +138,12 @@ pub enum ConnectError {
     Resolve(#[from] resolve::ResolveError),
     #[error("{address}: the name resolves to a link-local address")]
     LinkLocal { address: String },
-    #[error("{address}: {reason}")]
-    Proxy { address: String, reason: String },
+    #[error("{address}: the proxy {proxy} {source}")]
+    Proxy {
+        address: String,
+        proxy: String,
+        source: Box<ProxyError>,
+    },
 }
 
 /// Whether the address is link-local. Cloud metadata services expose a machine's credentials at
@@ -103,28 +155,18 @@ pub fn is_link_local(address: &SocketAddr) -> bool {
     }
 }
 
-fn describe_io_error(error: &io::Error) -> String {
-    if error.kind() == io::ErrorKind::TimedOut {
-        "no answer".to_owned()
-    } else {
-        error.to_string()
-    }
-}
-
 fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 impl Endpoint {
     /// Parses `url`, which must point to loopback or to a `HOST:PORT` in the allowlist `may_call`.
-    pub fn new(url: &str, may_call: &[String]) -> Result<Self, String> {
-        const FORMAT_HINT: &str =
-            "write it as http://127.0.0.1:8000/path, without a user or password";
-        let uri: Uri = url.parse().map_err(|_invalid| FORMAT_HINT)?;
+    pub fn new(url: &str, may_call: &[String]) -> Result<Self, EndpointError> {
+        let uri: Uri = url.parse().map_err(|_invalid| EndpointError::Malformed)?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) =
             (uri.scheme_str(), uri.authority())
         else {
-            return Err(FORMAT_HINT.to_owned());
+            return Err(EndpointError::Malformed);
         };
 
         let is_tls = scheme == "https";
@@ -133,7 +175,7 @@ impl Endpoint {
             .unwrap_or(if is_tls { 443 } else { 80 });
         let host_port = format!("{}:{port}", authority.host());
         if ![authority.host(), &host_port].contains(&authority.as_str()) {
-            return Err(FORMAT_HINT.to_owned());
+            return Err(EndpointError::Malformed);
         }
 
         let host = authority
@@ -145,10 +187,7 @@ impl Endpoint {
                 .iter()
                 .any(|allowed| allowed.eq_ignore_ascii_case(&host_port))
         {
-            return Err(format!(
-                "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{host_port}\"]` \
-                 in ringfort.toml, or `sudo ringfort config add may_call {host_port}`"
-            ));
+            return Err(EndpointError::NotAllowed { address: host_port });
         }
 
         Ok(Self {
@@ -162,8 +201,8 @@ impl Endpoint {
 
     /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in
     /// `may_call`, but it must not be link-local.
-    pub fn from_admin_url(url: &str) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
+    pub fn from_admin_url(url: &str) -> Result<Self, EndpointError> {
+        let uri: Uri = url.parse().map_err(|_invalid| EndpointError::NotUrl)?;
         let default_port = if uri.scheme_str() == Some("https") {
             443
         } else {
@@ -177,7 +216,7 @@ impl Endpoint {
             .parse()
             .is_ok_and(|ip| is_link_local(&SocketAddr::new(ip, port)))
         {
-            return Err("a link-local address is not allowed".to_owned());
+            return Err(EndpointError::LinkLocal);
         }
         Ok(endpoint)
     }
@@ -193,15 +232,14 @@ impl Endpoint {
 
     /// The target of a redirect from this server. The error message quotes only the host and port
     /// of `url`.
-    pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
-        let next =
-            Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
+    pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, RedirectError> {
+        let next = Self::new(url, may_call)?;
         if self.is_tls && !next.is_tls {
-            return Err("its new address has no HTTPS".to_owned());
+            return Err(RedirectError::Downgrade);
         }
         // Otherwise a remote server could have this machine read from its local services.
         if is_loopback(&next.host) && !is_loopback(&self.host) {
-            return Err("its new address is on this machine".to_owned());
+            return Err(RedirectError::Loopback);
         }
         Ok(next)
     }
@@ -245,7 +283,7 @@ impl Endpoint {
     ) -> Result<Box<dyn Stream>, ConnectError> {
         tunnel::open(&mut stream, proxy, &self.address())
             .await
-            .map_err(|reason| self.proxy_error(reason))?;
+            .map_err(|error| self.proxy_error(proxy, error))?;
         self.wrap_in_tls(stream, &self.host, authorities).await
     }
 
@@ -286,18 +324,17 @@ impl Endpoint {
     /// gets a connection to the proxy itself.
     pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
-            let unreachable =
-                |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
-            let addresses = addresses.map_err(|error| unreachable(error.to_string()))?;
+            let addresses =
+                addresses.map_err(|error| self.proxy_error(proxy, ProxyError::Resolve(error)))?;
             let mut stream = client::connect(&addresses)
                 .await
-                .map_err(|error| unreachable(describe_io_error(&error)))?;
+                .map_err(|error| self.proxy_error(proxy, ProxyError::Unreachable(error)))?;
 
             if self.is_tls {
                 tunnel::open(&mut stream, proxy, &self.address())
                     .await
-                    .map_err(|reason| self.proxy_error(reason))?;
+                    .map_err(|error| self.proxy_error(proxy, error))?;
             }
             return Ok(stream);
         }
@@ -314,10 +351,11 @@ impl Endpoint {
             .map_err(|error| self.io_error(error))
     }
 
-    fn proxy_error(&self, reason: String) -> ConnectError {
+    fn proxy_error(&self, proxy: &Proxy, error: ProxyError) -> ConnectError {
         ConnectError::Proxy {
             address: self.address(),
-            reason,
+            proxy: proxy.to_string(),
+            source: Box::new(error),
         }
     }
 
@@ -346,22 +384,8 @@ impl Endpoint {
     }
 
     /// Sends one request and returns when the response's headers arrive, with no time limit. After
-    /// an error the server may have received the request.
+    /// an error see [`RequestError::may_have_arrived`].
     pub async fn request(
-        &self,
-        stream: Box<dyn Stream>,
-        method: Method,
-        headers: &[(&str, String)],
-        body: Bytes,
-    ) -> Result<Response, String> {
-        self.exchange(stream, method, headers, body)
-            .await
-            .map_err(|error| error.text)
-    }
-
-    /// Like [`Self::request`], but the error reports whether the server may have received the
-    /// request.
-    pub async fn exchange(
         &self,
         stream: Box<dyn Stream>,
         method: Method,
@@ -412,28 +436,18 @@ impl Endpoint {
             request = request.header(header::USER_AGENT, format!("ringfort/{}", release::own()));
         }
 
-        let failed = |text| RequestError {
-            text,
-            may_have_arrived: true,
-        };
         for (name, value) in headers {
             request = request.header(*name, value.as_bytes());
         }
-        let request = request
-            .method(method)
-            .body(client::full_body(body))
-            .map_err(|error| failed(error.to_string()))?;
-
-        let sent = async { Connection::open(stream).await?.send(request).await };
-        let response = sent.await.map_err(|error| failed(error.to_string()))?;
+        let request = request.method(method).body(client::full_body(body))?;
+        let response = Connection::open(stream).await?.send(request).await?;
 
         // A proxy that inspects TLS sends its error pages through the tunnel too.
         let head = &response.head;
         match &self.proxy {
             Some(proxy) if head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Err(RequestError {
-                    text: tunnel::auth_required_message(proxy),
-                    may_have_arrived: false,
+                Err(RequestError::ProxyLogin {
+                    proxy: proxy.to_string(),
                 })
             }
             _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
@@ -447,7 +461,7 @@ impl Endpoint {
     }
 
     /// Sends a HEAD, and returns the status.
-    pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, String> {
+    pub async fn head(&self, stream: Box<dyn Stream>) -> Result<u16, RequestError> {
         let response = self
             .request(stream, Method::HEAD, &[], Bytes::new())
             .await?;
@@ -460,17 +474,15 @@ impl Endpoint {
         &self,
         stream: Box<dyn Stream>,
         headers: &[(&str, String)],
-    ) -> Result<(StatusCode, String, Option<Duration>), String> {
-        let incomplete = |error: String| format!("the program sent no complete response: {error}");
+    ) -> Result<(StatusCode, String, Option<Duration>), RequestError> {
         let mut response = self
             .request(stream, Method::POST, headers, Bytes::new())
-            .await
-            .map_err(incomplete)?;
+            .await?;
 
         let mut text = Vec::new();
         // Read to the end even when `text` is full, because a program may stream its progress until
         // it has finished.
-        while let Some(chunk) = response.next_chunk().await.map_err(incomplete)? {
+        while let Some(chunk) = response.next_chunk().await? {
             text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
 

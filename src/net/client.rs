@@ -112,6 +112,11 @@ impl Connection {
     }
 }
 
+/// The body of a response has broken off, or is malformed.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct BodyError(hyper::Error);
+
 /// A response whose body is still on its way.
 pub struct Response {
     pub head: Parts,
@@ -138,19 +143,14 @@ impl Response {
     }
 
     /// The next chunk of the body, or `None` at its end. A broken connection is always an error.
-    pub async fn next_chunk_strict(&mut self) -> Result<Option<Bytes>, String> {
-        let frame = self
-            .body
-            .frame()
-            .await
-            .transpose()
-            .map_err(|error| error.to_string())?;
+    pub async fn next_chunk_strict(&mut self) -> Result<Option<Bytes>, BodyError> {
+        let frame = self.body.frame().await.transpose().map_err(BodyError)?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
     /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body,
     /// because many servers close without a TLS `close_notify`.
-    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match self.next_chunk_strict().await {
             Err(_) if !self.is_delimited() => Ok(None),
             result => result,

@@ -14,6 +14,7 @@ use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
 use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
+use crate::vendor::error::{PartialError, TransferError, explain};
 use crate::vendor::{Redirects, Vendor};
 use ringfort_base::codec;
 use ringfort_base::redact::{self, Redacted};
@@ -38,6 +39,61 @@ pub struct HubClient {
     /// This site's name at the hub.
     pub site: String,
     pub token: Redacted<String>,
+}
+
+/// Why a request to the hub has failed. For `ignored`, see [`Vendor::ignored`].
+#[derive(Debug, thiserror::Error)]
+pub enum HubError {
+    #[error("{}", explain(&format!("{address}: {cause}"), *ignored))]
+    Request {
+        address: String,
+        cause: Box<TransferError>,
+        ignored: Option<&'static str>,
+    },
+    #[error("{}", explain(&format!("{address}: {cause}"), *ignored))]
+    Response {
+        address: String,
+        cause: InvalidResponse,
+        ignored: Option<&'static str>,
+    },
+    #[error("{address} answers {status}{}", likely_cause(*status))]
+    Refused { address: String, status: StatusCode },
+    #[error("{address} answers {status}: {BLOCKED}")]
+    Blocked { address: String, status: StatusCode },
+    #[error(
+        "{address} takes check-ins, but answers {status} for files; {}",
+        if *is_blocked { BLOCKED } else { WRONG_PORT }
+    )]
+    ServesNoFiles {
+        address: String,
+        status: StatusCode,
+        is_blocked: bool,
+    },
+    #[error("{address} answers {status} for the offered file{}", file_advice(*status, *is_blocked))]
+    FileRefused {
+        address: String,
+        status: StatusCode,
+        is_blocked: bool,
+    },
+    #[error("{}", explain(&format!("{address}: the download failed: {cause}"), *ignored))]
+    Download {
+        address: String,
+        cause: Box<TransferError>,
+        ignored: Option<&'static str>,
+    },
+    #[error(transparent)]
+    Partial(#[from] PartialError),
+}
+
+/// What is wrong with the response to a check-in.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidResponse {
+    #[error("its response of {bytes} bytes is not that of a hub")]
+    NotHub { bytes: usize },
+    #[error("its request for a bundle has an invalid id")]
+    RequestId,
+    #[error("its offer `{}` has an invalid version, key or digest", kind.name())]
+    Offer { kind: OfferKind },
 }
 
 /// Unknown fields are ignored, because a hub may be years newer than a site.
@@ -82,12 +138,12 @@ impl HubClient {
         self.at(&format!("v1/files/inbox/{}/", self.site))
     }
 
-    pub fn check_in(&self, summary: Vec<u8>) -> Result<HubResponse, String> {
+    pub fn check_in(&self, summary: Vec<u8>) -> Result<HubResponse, HubError> {
         self.call(Method::POST, summary.into())
     }
 
     /// Tests the connection and the token, without a summary.
-    pub fn probe(&self) -> Result<String, String> {
+    pub fn probe(&self) -> Result<String, HubError> {
         self.call(Method::GET, Bytes::new())?;
 
         // The port of the pages of a hub on 0.5.0 takes check-ins too, but serves no files.
@@ -99,19 +155,15 @@ impl HubClient {
             RESPONSE_BYTES_MAX,
             &mut io::sink(),
         );
-        let head @ Parts { status, .. } = &head.map_err(|why| self.failure(&why))?;
+        let head @ Parts { status, .. } = &head.map_err(|why| self.request_error(why))?;
 
         // Only the port of the API knows this path, even if it refuses the site.
         if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
-            let advice = if is_block_page(head) {
-                BLOCKED
-            } else {
-                WRONG_PORT
-            };
-            return Err(format!(
-                "{} takes check-ins, but answers {status} for files; {advice}",
-                self.address()
-            ));
+            return Err(HubError::ServesNoFiles {
+                address: self.address(),
+                status: *status,
+                is_blocked: is_block_page(head),
+            });
         }
 
         Ok(format!(
@@ -129,7 +181,7 @@ impl HubClient {
         file: &OfferFile,
         bytes_max: u64,
         data: &Path,
-    ) -> Result<File, String> {
+    ) -> Result<File, HubError> {
         let mut partial = Partial::open(data, kind, &file.sha256)?;
         let mut download = |path: &str| {
             let server = &self.at(&format!("{path}{}", file.key.replace('+', "%2B")));
@@ -150,27 +202,24 @@ impl HubClient {
             }
             result => result,
         };
-        let head = match result {
-            Ok(()) => return partial.finish(),
-            Err(DownloadError::Refused(head)) => head,
-            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
-                return Err(self.failure(&format!("the download failed: {why}")));
+        match result {
+            Ok(()) => Ok(partial.finish()?),
+            Err(DownloadError::Refused(head)) => Err(HubError::FileRefused {
+                address: self.address(),
+                status: head.status,
+                is_blocked: is_block_page(&head),
+            }),
+            Err(DownloadError::Broken(cause) | DownloadError::Failed(cause)) => {
+                Err(HubError::Download {
+                    address: self.address(),
+                    cause: Box::new(cause),
+                    ignored: self.server.ignored,
+                })
             }
-        };
-
-        let refused = format!(
-            "{} answers {} for the offered file",
-            self.address(),
-            head.status
-        );
-        match head.status {
-            _ if is_block_page(&head) => Err(format!("{refused}; {BLOCKED}")),
-            StatusCode::UNAUTHORIZED => Err(format!("{refused}; {WRONG_PORT}")),
-            _ => Err(refused),
         }
     }
 
-    fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, String> {
+    fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, HubError> {
         let server = self.at(&format!("app/check-in?site={}", self.site));
         let mut response = Vec::new();
         let head = server.exchange(
@@ -180,18 +229,17 @@ impl HubClient {
             RESPONSE_BYTES_MAX,
             &mut response,
         );
-        let head = head.map_err(|why| self.failure(&why))?;
+        let head = head.map_err(|why| self.request_error(why))?;
 
+        let address = self.address();
         match head.status {
-            StatusCode::OK => parse(&response, self.origin()).map_err(|why| self.failure(&why)),
-            status if is_block_page(&head) => {
-                Err(format!("{} answers {status}: {BLOCKED}", self.address()))
-            }
-            status => Err(format!(
-                "{} answers {status}{}",
-                self.address(),
-                likely_cause(status)
-            )),
+            StatusCode::OK => parse(&response, self.origin()).map_err(|cause| HubError::Response {
+                address,
+                cause,
+                ignored: self.server.ignored,
+            }),
+            status if is_block_page(&head) => Err(HubError::Blocked { address, status }),
+            status => Err(HubError::Refused { address, status }),
         }
     }
 
@@ -202,9 +250,12 @@ impl HubClient {
         }
     }
 
-    fn failure(&self, why: &str) -> String {
-        self.server
-            .explain_failure(&format!("{}: {why}", self.address()))
+    fn request_error(&self, cause: TransferError) -> HubError {
+        HubError::Request {
+            address: self.address(),
+            cause: Box::new(cause),
+            ignored: self.server.ignored,
+        }
     }
 }
 
@@ -237,17 +288,20 @@ fn likely_cause(status: StatusCode) -> &'static str {
     }
 }
 
-fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, String> {
+fn file_advice(status: StatusCode, is_blocked: bool) -> String {
+    match status {
+        _ if is_blocked => format!("; {BLOCKED}"),
+        StatusCode::UNAUTHORIZED => format!("; {WRONG_PORT}"),
+        _ => String::new(),
+    }
+}
+
+fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, InvalidResponse> {
     // A struct also deserializes from an array.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     let response = match serde_json::from_slice::<WireResponse>(bytes) {
         Ok(response) if is_object && response.hub >= 1 => response,
-        _ => {
-            return Err(format!(
-                "its response of {} bytes is not that of a hub",
-                bytes.len()
-            ));
-        }
+        _ => return Err(InvalidResponse::NotHub { bytes: bytes.len() }),
     };
 
     let request = response.request.map(parse_request).transpose()?;
@@ -266,9 +320,11 @@ fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, String> {
     })
 }
 
-fn parse_request(BundleRequest { id, reason }: BundleRequest) -> Result<BundleRequest, String> {
+fn parse_request(
+    BundleRequest { id, reason }: BundleRequest,
+) -> Result<BundleRequest, InvalidResponse> {
     if id.len() > ID_BYTES_MAX || !is_plain_name(&id) {
-        return Err("its request for a bundle has an invalid id".to_owned());
+        return Err(InvalidResponse::RequestId);
     }
     Ok(BundleRequest {
         id,
@@ -284,18 +340,13 @@ fn parse_offer(
         sha256,
         notes,
     }: WireOffer,
-) -> Result<Offer, String> {
+) -> Result<Offer, InvalidResponse> {
     // A semantic version may have a plus.
     let is_name =
         |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
     let sha256 = match codec::from_hex(&sha256) {
         Some(sha256) if is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX) => sha256,
-        _ => {
-            return Err(format!(
-                "its offer `{}` has an invalid version, key or digest",
-                kind.name()
-            ));
-        }
+        _ => return Err(InvalidResponse::Offer { kind }),
     };
 
     let notes = one_line(&notes.unwrap_or_default());
@@ -317,9 +368,9 @@ fn one_line(text: &str) -> String {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{HubResponse, TEXT_BYTES_MAX};
+    use super::{HubResponse, InvalidResponse, TEXT_BYTES_MAX};
 
-    fn parse(response: &Value) -> Result<HubResponse, String> {
+    fn parse(response: &Value) -> Result<HubResponse, InvalidResponse> {
         super::parse(response.to_string().as_bytes(), String::new())
     }
 
@@ -340,7 +391,7 @@ mod tests {
             offer(".."),
         ] {
             assert!(
-                parse(&response).is_err_and(|why| !why.contains("s3cret")),
+                parse(&response).is_err_and(|why| !why.to_string().contains("s3cret")),
                 "{response}"
             );
         }

@@ -19,15 +19,18 @@ use tokio::time::timeout;
 
 use crate::program::TARGET;
 use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
+use crate::vendor::error::{NoFile, TransferError, VendorError};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::proxy::{self, Proxy};
-use ringfort_base::{compressed, redact, release, time};
-use ringfort_net::call::{self, Endpoint};
+use ringfort_base::redact::{self, Redacted};
+use ringfort_base::{compressed, release, time};
+use ringfort_net::call::{self, Endpoint, EndpointError};
 use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
 use ringfort_proto::hub::OfferKind;
 
 pub(crate) mod download;
+pub mod error;
 
 /// The timeout for a whole transfer over a slow line.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -37,8 +40,6 @@ const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
 /// The size limit of the release list, enough for thousands of releases.
 const LIST_BYTES_MAX: usize = 4 << 20;
-const LIST_FORM: &str =
-    r#"{"schema": 1, "releases": [{"version": "…", "assets": [{"name": "…", "url": "…"}]}]}"#;
 
 /// Which releases in the vendor's list are candidates for an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,17 +69,6 @@ pub struct Vendor {
 }
 
 impl Vendor {
-    /// Redacts secrets in a failure's text, and adds a likely cause.
-    pub(crate) fn explain_failure(&self, failure: &str) -> String {
-        let failure = redact::addresses(failure);
-        let Some(key) = self.ignored else {
-            return failure;
-        };
-        format!(
-            "{failure}; this machine's own address has a secret, so set `{key}` in its file too"
-        )
-    }
-
     /// Downloads the newest release above `current`. Returns `None` if there is none. After a
     /// failure, the next call resumes from the partial file in `data`, if that is given. Blocks.
     pub fn fetch_newest_release(
@@ -86,14 +76,15 @@ impl Vendor {
         current: &str,
         channel: Channel,
         data: Option<&Path>,
-    ) -> Result<Option<File>, String> {
-        // Redact the whole message, because errors from libraries quote URLs too.
-        let failed = |url: &str, why: &str| {
-            self.explain_failure(&format!("{url} failed: {why}; nothing was changed"))
+    ) -> Result<Option<File>, VendorError> {
+        let failed = |url: &str, cause: TransferError| VendorError::Fetch {
+            url: Redacted::new(url.to_owned()),
+            cause: Box::new(cause),
+            ignored: self.ignored,
         };
         let Some((version, url)) = self
             .newest(current, channel)
-            .map_err(|why| failed(&self.url, &why))?
+            .map_err(|why| failed(&self.url, why))?
         else {
             return Ok(None);
         };
@@ -116,36 +107,43 @@ impl Vendor {
         match download.run(&mut partial.file) {
             Ok(()) => {}
             Err(DownloadError::Refused(head)) => {
-                return Err(failed(&url, &format!("it answers {}", head.status)));
+                return Err(failed(
+                    &url,
+                    TransferError::FileRefused {
+                        status: head.status,
+                    },
+                ));
             }
             Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
-                return Err(failed(&url, &why));
+                return Err(failed(&url, why));
             }
         }
         let file = partial.finish()?;
 
         if !self.lists(&version)? {
-            return Err(format!(
-                "the vendor has withdrawn release {version} during its download; nothing was changed"
-            ));
+            return Err(VendorError::Withdrawn { version });
         }
         Ok(Some(file))
     }
 
     /// Whether the list has this release. Blocks.
-    pub fn lists(&self, version: &str) -> Result<bool, String> {
-        let releases = self
-            .releases()
-            .map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+    pub fn lists(&self, version: &str) -> Result<bool, VendorError> {
+        let releases = self.releases().map_err(|why| self.list_error(why))?;
         Ok(releases.iter().any(|listed| listed.version() == version))
     }
 
     /// The version of the newest stable release that is newer than `current`. Blocks.
-    pub fn newest_version(&self, current: &str) -> Result<Option<String>, String> {
+    pub fn newest_version(&self, current: &str) -> Result<Option<String>, VendorError> {
         let newest = self.newest(current, Channel::Stable);
-        let newest =
-            newest.map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+        let newest = newest.map_err(|why| self.list_error(why))?;
         Ok(newest.map(|(version, _url)| version))
+    }
+
+    fn list_error(&self, cause: TransferError) -> VendorError {
+        VendorError::List {
+            cause: Box::new(cause),
+            ignored: self.ignored,
+        }
     }
 
     /// Sends one request, follows no redirect, and writes the body of a successful response to
@@ -157,7 +155,7 @@ impl Vendor {
         timeout: Duration,
         bytes_max: u64,
         writer: &mut dyn io::Write,
-    ) -> Result<Parts, String> {
+    ) -> Result<Parts, TransferError> {
         let deadline = time::mono() + timeout;
         let response = self.request_until(method, &self.url, Vec::new(), body, Some(deadline))?;
 
@@ -171,8 +169,11 @@ impl Vendor {
     }
 
     /// Tests the connection by reading the list. Blocks.
-    pub fn probe_release_list(&self) -> Result<String, String> {
-        let releases = self.releases().map_err(|why| self.explain_failure(&why))?;
+    pub fn probe_release_list(&self) -> Result<String, VendorError> {
+        let releases = self.releases().map_err(|cause| VendorError::ListProbe {
+            cause: Box::new(cause),
+            ignored: self.ignored,
+        })?;
         let Some(newest) = releases
             .iter()
             .max_by(|one, other| release::compare(one.version(), other.version()))
@@ -189,20 +190,23 @@ impl Vendor {
 
     /// Tests the connection without an upload, because a presigned URL may accept only one file.
     /// Any response counts as success. Blocks.
-    pub fn probe_upload_url(&self) -> Result<String, String> {
+    pub fn probe_upload_url(&self) -> Result<String, VendorError> {
         let url = redact::addresses(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
-            .map_err(|error| self.explain_failure(&format!("{url}: {error}")))
+            .map_err(|cause| VendorError::UploadProbe {
+                url,
+                cause: Box::new(cause),
+                ignored: self.ignored,
+            })
     }
 
-    fn releases(&self) -> Result<Vec<Release>, String> {
+    fn releases(&self) -> Result<Vec<Release>, TransferError> {
         let mut list = Vec::new();
         let final_url = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
         // Object stores send a compressed file as it is, whatever the request accepts.
         if list.starts_with(compressed::GZIP_MAGIC) {
-            list = compressed::gunzip(&list, LIST_BYTES_MAX)
-                .map_err(|error| format!("its list cannot be unpacked: {error}"))?;
+            list = compressed::gunzip(&list, LIST_BYTES_MAX)?;
         }
         let list = String::from_utf8_lossy(&list);
         let plain = without_version_prefixes(&list);
@@ -215,16 +219,15 @@ impl Vendor {
         );
         // Drop the parser's error. It quotes the response, which would let an admin read from any
         // server on the site's network.
-        releases.map_err(|_parse_error| {
-            format!(
-                "its answer of {} bytes is no list of releases, such as {LIST_FORM}",
-                list.len()
-            )
-        })
+        releases.map_err(|_parse_error| TransferError::MalformedList { bytes: list.len() })
     }
 
     /// The version of the newest release above `current`, and the URL of its file.
-    fn newest(&self, current: &str, channel: Channel) -> Result<Option<(String, String)>, String> {
+    fn newest(
+        &self,
+        current: &str,
+        channel: Channel,
+    ) -> Result<Option<(String, String)>, TransferError> {
         let releases = self.releases()?;
         let is_candidate = |name: &str| {
             release::is_newer(name, current)
@@ -244,7 +247,7 @@ impl Vendor {
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name`
     /// appended. Blocks.
-    pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
+    pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), VendorError> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a
         // directory.
         let (path, query) = self
@@ -260,22 +263,35 @@ impl Vendor {
 
         // No redirects: the file must not go to another host.
         let response = self.request(Method::PUT, &target, Bytes::copy_from_slice(bytes));
-        let response =
-            response.map_err(|error| format!("{url}: {error}; whether it arrived is not known"))?;
-
-        let status = response.head.status;
+        let status = match response {
+            Ok(response) => response.head.status,
+            Err(cause) => {
+                return Err(VendorError::UploadUnconfirmed {
+                    url,
+                    cause: Box::new(cause),
+                });
+            }
+        };
         if status.is_success() {
             Ok(())
         } else {
-            Err(format!("{url} answers {status}: it was not taken"))
+            Err(VendorError::UploadRefused { url, status })
         }
     }
 
     /// Follows redirects, writes the body to `writer`, and returns the last URL.
-    fn get(&self, url: &str, bytes_max: u64, writer: &mut dyn io::Write) -> Result<String, String> {
+    fn get(
+        &self,
+        url: &str,
+        bytes_max: u64,
+        writer: &mut dyn io::Write,
+    ) -> Result<String, TransferError> {
         let (response, url) = self.get_from(url, 0, Redirects::Follow, None)?;
         if !response.head.status.is_success() {
-            return Err(format!("{url} answers {}", response.head.status));
+            return Err(TransferError::ListRefused {
+                url: Redacted::new(url),
+                status: response.head.status,
+            });
         }
 
         let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
@@ -292,7 +308,7 @@ impl Vendor {
         offset: u64,
         redirects: Redirects,
         deadline: Option<Instant>,
-    ) -> Result<(Response, String), String> {
+    ) -> Result<(Response, String), TransferError> {
         let range = Vec::from_iter((offset > 0).then(|| ("range", format!("bytes={offset}-"))));
         let mut url = url.to_owned();
 
@@ -306,13 +322,11 @@ impl Vendor {
                 Some(_) | None => return Ok((response, url)),
             }
         }
-        Err(format!(
-            "the server redirects more than {REDIRECTS_MAX} times"
-        ))
+        Err(TransferError::TooManyRedirects)
     }
 
     /// Blocks until the head of the response has arrived.
-    fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, String> {
+    fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, TransferError> {
         self.request_until(method, url, Vec::new(), body, None)
     }
 
@@ -323,7 +337,7 @@ impl Vendor {
         mut headers: Vec<(&str, String)>,
         body: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<Response, String> {
+    ) -> Result<Response, TransferError> {
         let (endpoint, login) = split_login(url)?;
         // Web application firewalls refuse a request without `Accept`.
         headers.push(("accept", "*/*".to_owned()));
@@ -348,13 +362,13 @@ impl Vendor {
         &self,
         endpoint: &Endpoint,
         deadline: Option<Instant>,
-    ) -> Result<Box<dyn Stream>, String> {
+    ) -> Result<Box<dyn Stream>, TransferError> {
         let proxy_endpoint = self
             .proxy
             .as_deref()
             .map(split_login)
             .transpose()
-            .map_err(|error| format!("the proxy: {error}"))?;
+            .map_err(TransferError::ProxyUrl)?;
 
         let mut authorities = Vec::new();
         if endpoint.is_tls
@@ -362,8 +376,7 @@ impl Vendor {
                 .as_ref()
                 .is_some_and(|(proxy, _)| proxy.is_tls)
         {
-            authorities = roots::load(self.authorities.as_deref())
-                .map_err(|error| format!("{error}; name a file of them in `update_ca`"))?;
+            authorities = roots::load(self.authorities.as_deref())?;
         }
         let authorities = roots::store(authorities);
 
@@ -375,19 +388,18 @@ impl Vendor {
         };
 
         let address = proxy_endpoint.address();
-        let (host, port) =
-            proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
+        let (host, port) = proxy::host_and_port(&address).ok_or(TransferError::ProxyAddress)?;
         let proxy = Proxy {
             host: host.to_owned(),
             port,
-            authorization: login.map(redact::Redacted::new),
+            authorization: login.map(Redacted::new),
         };
 
         let stream = block_on(
             cap_timeout(RESPONSE_TIMEOUT, deadline),
             proxy_endpoint.connect(authorities.clone()),
         )
-        .map_err(|error| format!("the proxy {error}"))?;
+        .map_err(|error| TransferError::ProxyUnreachable(Box::new(error)))?;
 
         block_on(
             cap_timeout(RESPONSE_TIMEOUT, deadline),
@@ -416,18 +428,19 @@ fn without_version_prefixes(list: &str) -> Option<String> {
 }
 
 /// The URL of a release's file for this kind of processor.
-fn file_url(release: &Release) -> Result<String, String> {
+fn file_url(release: &Release) -> Result<String, NoFile> {
     let asset = release
         .assets()
         .iter()
         .find(|asset| asset.name().contains(TARGET));
-    let asset =
-        asset.ok_or_else(|| format!("release {} has no file for {TARGET}", release.version()))?;
+    let asset = asset.ok_or_else(|| NoFile {
+        version: release.version().to_owned(),
+    })?;
     Ok(asset.download_url().to_owned())
 }
 
 /// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`.
-fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
+fn split_login(url: &str) -> Result<(Endpoint, Option<String>), EndpointError> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     let (login, host) = match authority.rsplit_once('@') {
@@ -470,31 +483,26 @@ fn copy_body(
     bytes_max: u64,
     writer: &mut dyn io::Write,
     chunk_timeout: &dyn Fn() -> Duration,
-) -> Result<(), String> {
+) -> Result<(), TransferError> {
     let mut bytes = 0;
     while let Some(chunk) = block_on(chunk_timeout(), response.next_chunk())? {
         bytes += chunk.len() as u64;
         if bytes > bytes_max {
-            return Err(format!(
-                "the response is larger than {} MiB",
-                bytes_max >> 20
-            ));
+            return Err(TransferError::ResponseTooLarge { bytes_max });
         }
-        writer
-            .write_all(&chunk)
-            .map_err(|error| error.to_string())?;
+        writer.write_all(&chunk).map_err(TransferError::Write)?;
     }
     Ok(())
 }
 
 fn block_on<T>(
     limit: Duration,
-    future: impl Future<Output = Result<T, impl ToString>>,
-) -> Result<T, String> {
+    future: impl Future<Output = Result<T, impl Into<TransferError>>>,
+) -> Result<T, TransferError> {
     let result = Handle::current().block_on(async { timeout(limit, Box::pin(future)).await });
     result
-        .map_err(|_elapsed| "the request timed out")?
-        .map_err(|error| error.to_string())
+        .map_err(|_elapsed| TransferError::Timeout)?
+        .map_err(Into::into)
 }
 
 #[cfg(test)]

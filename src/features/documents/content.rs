@@ -94,7 +94,7 @@ fn check_json(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
 }
 
 fn normalize_table(sent: &[u8], may_be_empty: bool) -> Result<Vec<u8>, NodeError> {
-    let table = Table::parse(&decode_to_utf8(sent)?).map_err(invalid)?;
+    let table = Table::parse(&decode_to_utf8(sent)?).map_err(|error| invalid(error.to_string()))?;
     if table.rules.is_empty() && !may_be_empty {
         return Err(invalid(
             "the table has no rules, so every device would get 404; if that is meant, add `?empty=yes` (`--empty`)",

@@ -40,7 +40,9 @@ impl DocumentService {
     }
 
     pub async fn table_of(&self, content: &Content) -> Result<Table, NodeError> {
-        Table::parse(&self.body(content).await?.0).map_err(|detail| NodeError::Corrupt { detail })
+        Table::parse(&self.body(content).await?.0).map_err(|error| NodeError::Corrupt {
+            detail: error.to_string(),
+        })
     }
 
     /// The buckets that the rules of a table name and that do not exist.

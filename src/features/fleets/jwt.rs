@@ -14,17 +14,50 @@ use ring::signature::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::keys;
+use super::keys::{self, KeyError};
 use ringfort_base::codec;
-use ringfort_proto::access::fleet::{self, Device, PublicKey};
+use ringfort_proto::access::fleet::{self, Device, InvalidDeviceId, PublicKey};
 use ringfort_proto::control::State;
 
 /// A token that names an audience must name this one, or `ringfort:SITE` (RFC 7519 §4.1.3).
 const AUDIENCE: &str = "ringfort";
 /// A factory's clock may be ahead by this much.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
-/// An unknown fleet and a bad signature share this message, so that it reveals no fleet names.
-const UNKNOWN_SIGNER: &str = "no key of the fleet in `iss` has signed this token";
+
+/// Why a device's token is invalid. The message is meant for the device's developer.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error(
+        "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers"
+    )]
+    Malformed,
+    /// An unknown fleet and a bad signature share this variant, so that it reveals no fleet names.
+    #[error("no key of the fleet in `iss` has signed this token")]
+    UnknownSigner,
+    #[error("this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`")]
+    OtherAudience,
+    #[error(transparent)]
+    Id(#[from] InvalidDeviceId),
+    #[error("this token has expired")]
+    Expired,
+    #[error("this token's `nbf` lies in the future")]
+    TooEarly,
+    #[error("this token's `aud` does not name this site's setting `site_name`")]
+    OtherSite,
+    #[error("this token's fleet has changed")]
+    FleetChanged,
+}
+
+/// Why a [`Factory`] issues no token.
+#[derive(Debug, thiserror::Error)]
+pub enum IssueError {
+    #[error(transparent)]
+    Id(#[from] InvalidDeviceId),
+    #[error("the claim `{name}` is reserved")]
+    ReservedClaim { name: &'static str },
+    #[error(transparent)]
+    Encode(#[from] jsonwebtoken::errors::Error),
+}
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
@@ -215,12 +248,12 @@ pub struct Factory {
 }
 
 impl Factory {
-    /// Parses a private key in PEM format. The error message never quotes the key.
-    pub fn new(private_pem: &[u8]) -> Result<Self, String> {
+    /// Parses a private key in PEM format.
+    pub fn new(private_pem: &[u8]) -> Result<Self, KeyError> {
         install_provider();
         let der = keys::read_private(private_pem)?;
         let der = der.secret_pkcs8_der();
-        let pair = SigningKey::from_pkcs8(der).ok_or("this key is neither Ed25519 nor P-256")?;
+        let pair = SigningKey::from_pkcs8(der).ok_or(KeyError::UnsupportedPrivate)?;
 
         let (key, public) = match &pair {
             SigningKey::Ed25519(pair) => (
@@ -241,7 +274,12 @@ impl Factory {
     }
 
     /// Issues a token for a device. Fails if the id is invalid.
-    pub fn token(&self, fleet: &str, id: &str, expires_ms: Option<u64>) -> Result<String, String> {
+    pub fn token(
+        &self,
+        fleet: &str,
+        id: &str,
+        expires_ms: Option<u64>,
+    ) -> Result<String, IssueError> {
         self.token_with_claims(fleet, id, expires_ms, &Map::new())
     }
 
@@ -252,7 +290,7 @@ impl Factory {
         id: &str,
         expires_ms: Option<u64>,
         custom: &Map<String, Value>,
-    ) -> Result<String, String> {
+    ) -> Result<String, IssueError> {
         #[derive(Serialize)]
         struct AllClaims<'c> {
             #[serde(flatten)]
@@ -266,7 +304,7 @@ impl Factory {
             .into_iter()
             .find(|name| custom.contains_key(*name))
         {
-            return Err(format!("the claim `{name}` is reserved"));
+            return Err(IssueError::ReservedClaim { name });
         }
 
         let claims = Claims {
@@ -280,7 +318,7 @@ impl Factory {
                 .map(|site| Audience::One(format!("{AUDIENCE}:{site}"))),
         };
         jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key)
-            .map_err(|error| error.to_string())
+            .map_err(IssueError::Encode)
     }
 }
 
@@ -293,25 +331,25 @@ pub fn issuer(token: &str) -> Option<String> {
 
 /// Verifies a token's signature and format. The caller must check its times and the block list on
 /// every request.
-pub fn verify(token: &str, state: &State) -> Result<Device, String> {
+pub fn verify(token: &str, state: &State) -> Result<Device, TokenError> {
     install_provider();
-    let malformed = "this is no JWT with `alg` EdDSA, Ed25519 or ES256, `iss` and `sub` as text, and `exp` and `nbf` as numbers";
-    let (signed, signature) = token.rsplit_once('.').ok_or(malformed)?;
-    let algorithm = TokenHeader::algorithm_of(signed).ok_or(malformed)?;
+    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+    let algorithm = TokenHeader::algorithm_of(signed).ok_or(TokenError::Malformed)?;
     let Claims {
         iss,
         sub,
         exp,
         nbf,
         aud,
-    } = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(|_broken| malformed)?;
+    } = jsonwebtoken::dangerous::insecure_decode_claims(token)
+        .map_err(|_broken| TokenError::Malformed)?;
 
     let definition = Arc::clone(
         state
             .sections
             .fleets
             .get(&iss)
-            .ok_or(UNKNOWN_SIGNER)?
+            .ok_or(TokenError::UnknownSigner)?
             .definition
             .arc(),
     );
@@ -335,13 +373,11 @@ pub fn verify(token: &str, state: &State) -> Result<Device, String> {
         .keys
         .iter()
         .position(is_signer)
-        .ok_or(UNKNOWN_SIGNER)?;
+        .ok_or(TokenError::UnknownSigner)?;
 
     let sites = aud.and_then(Audience::sites);
     if sites.as_ref().is_some_and(Vec::is_empty) {
-        return Err(format!(
-            "this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`"
-        ));
+        return Err(TokenError::OtherAudience);
     }
     fleet::check_id(&sub)?;
 

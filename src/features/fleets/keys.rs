@@ -19,6 +19,25 @@ const P256_PUBLIC: &[u8] =
 /// 3.0 cannot read.
 const ED25519_PRIVATE: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
+/// Why a text is no key for a fleet. No message quotes the text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    #[error("this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----")]
+    MalformedPublic,
+    #[error("this key is neither Ed25519 nor P-256; `ringfort fleet keygen` makes one")]
+    UnsupportedPublic,
+    #[error(
+        "this is a private key, which stays in the factory; give its public key, as `openssl pkey -pubout` prints it"
+    )]
+    UnexpectedPrivate,
+    #[error("this is no private key as PEM text, which begins with -----BEGIN PRIVATE KEY-----")]
+    MalformedPrivate,
+    #[error("this key is neither Ed25519 nor P-256")]
+    UnsupportedPrivate,
+    #[error("this key has a password or an older form; convert it with `openssl pkey -in FILE`")]
+    NotPlainPkcs8,
+}
+
 /// Drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts around lines. This
 /// loses nothing, because PEM is ASCII.
 fn clean_pem(text: &[u8]) -> String {
@@ -43,11 +62,11 @@ fn encode_pem(label: &str, der: &[u8]) -> String {
     )
 }
 
-/// Parses all keys in a text. The error message never quotes the text.
-pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
+/// Parses all keys in a text.
+pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
     let text = clean_pem(text);
     if text.contains("PRIVATE KEY") {
-        return Err("this is a private key, which stays in the factory; give its public key, as `openssl pkey -pubout` prints it".to_owned());
+        return Err(KeyError::UnexpectedPrivate);
     }
 
     let parse_key = |der: SubjectPublicKeyInfoDer<'_>| match (
@@ -56,19 +75,14 @@ pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, String> {
     ) {
         (Some(key), _) if key.len() == 32 => Ok(PublicKey::Ed25519(key.to_vec())),
         (_, Some(point @ [4, ..])) if point.len() == 65 => Ok(PublicKey::P256(point.to_vec())),
-        _ => Err(
-            "this key is neither Ed25519 nor P-256; `ringfort fleet keygen` makes one".to_owned(),
-        ),
-    };
-    let not_pem = || {
-        "this is no public key as PEM text, which begins with -----BEGIN PUBLIC KEY-----".to_owned()
+        _ => Err(KeyError::UnsupportedPublic),
     };
 
     let parsed = SubjectPublicKeyInfoDer::pem_slice_iter(text.as_bytes())
-        .map(|der| parse_key(der.map_err(|_broken| not_pem())?));
+        .map(|der| parse_key(der.map_err(|_broken| KeyError::MalformedPublic)?));
     let keys = parsed.collect::<Result<Vec<_>, _>>()?;
     if keys.is_empty() {
-        return Err(not_pem());
+        return Err(KeyError::MalformedPublic);
     }
     Ok(keys)
 }
@@ -82,15 +96,13 @@ pub fn write_public(key: &PublicKey) -> String {
 }
 
 /// Parses a private key in unencrypted PKCS #8.
-pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, String> {
+pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, KeyError> {
     let text = clean_pem(text);
     PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_other| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
-            "this key has a password or an older form; convert it with `openssl pkey -in FILE`"
-                .to_owned()
+            KeyError::NotPlainPkcs8
         } else {
-            "this is no private key as PEM text, which begins with -----BEGIN PRIVATE KEY-----"
-                .to_owned()
+            KeyError::MalformedPrivate
         }
     })
 }

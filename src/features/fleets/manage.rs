@@ -115,15 +115,14 @@ impl Document {
     }
 
     pub fn parse(&self) -> Result<Definition, NodeError> {
-        let invalid = |field: &str, reason: String| invalid_field(field, reason);
         let patterns = |field: &str, texts: &[String]| {
             texts
                 .iter()
-                .map(|text| Pattern::parse(text).map_err(|reason| invalid(field, reason)))
+                .map(|text| Pattern::parse(text).map_err(|reason| invalid_field(field, reason)))
                 .collect::<Result<_, _>>()
         };
         let keys = self.keys.iter().map(|text| {
-            keys::read_public(text.as_bytes()).map_err(|reason| invalid("keys", reason))
+            keys::read_public(text.as_bytes()).map_err(|reason| invalid_field("keys", reason))
         });
         let keys = keys.collect::<Result<Vec<_>, _>>()?.concat();
 
@@ -216,7 +215,8 @@ impl Fleets {
             .check()
             .map_err(|reason| Reason::Invalid.because(reason))?;
         if let Some(volume) = document.volume {
-            fleet::check_volume(volume).map_err(|reason| Reason::Invalid.because(reason))?;
+            fleet::check_volume(volume)
+                .map_err(|error| Reason::Invalid.because(error.to_string()))?;
         }
 
         let put = FleetCommand::Put {
@@ -289,7 +289,7 @@ impl Fleets {
             definition,
             blocked,
         } = self.latest_fleet(name).await?;
-        fleet::check_id(id).map_err(|reason| Reason::Invalid.because(reason))?;
+        fleet::check_id(id).map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
         let mut parts = Vec::new();
         // A pattern that grants both reading and writing occurs twice, but is shown once.

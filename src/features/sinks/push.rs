@@ -20,8 +20,8 @@ use super::{SinkService, event, feeds_of, verdict};
 use crate::app_jobs::{AppJob, JobError};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, compressed, release};
-use ringfort_net::call::{self, Endpoint};
-use ringfort_net::client::{Response, Stream};
+use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
+use ringfort_net::client::{BodyError, Response, Stream};
 use ringfort_proto::change_log::backlog::Item;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::delivery::{Answer, Delivery, Suspects};
@@ -31,6 +31,7 @@ use ringfort_proto::change_log::progress::Outcome;
 use ringfort_proto::change_log::sink::{self, Sink};
 use ringfort_proto::control::secret::Secret;
 use ringfort_runtime::outcomes;
+use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker;
 
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for
@@ -95,6 +96,25 @@ struct DeliveryResult {
     /// The events that a 2xx response refuses, with their reasons.
     refused: BTreeMap<EntryId, String>,
     retry_after: Duration,
+}
+
+/// Why a batch got no usable answer from its receiver.
+#[derive(Debug, thiserror::Error)]
+enum DeliveryError {
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Connect(#[from] CallError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error(transparent)]
+    Job(#[from] JobError),
+    #[error("the app's result confirms nothing: {problem}")]
+    Unconfirmed { problem: &'static str },
+    #[error("the receiver did not answer in {} s", deadline.as_secs())]
+    Timeout { deadline: Duration },
 }
 
 impl DeliveryResult {
@@ -394,22 +414,16 @@ impl Sender {
         } else {
             match self.connect().await {
                 Ok((endpoint, stream)) => Either::Right(self.post(endpoint, stream, batch)),
-                Err(why) => return DeliveryResult::new(Answer::Unavailable, why),
+                Err(why) => return DeliveryResult::new(Answer::Unavailable, why.to_string()),
             }
         };
         let deadline = Duration::from_millis(self.sizer.deadline_ms(load));
         let started_at = time::mono();
         let posted = timeout(deadline, posting).await;
-        let on_timeout = |_elapsed| {
-            Err(format!(
-                "the receiver did not answer in {} s",
-                deadline.as_secs()
-            ))
-        };
 
         let reply = posted
-            .unwrap_or_else(on_timeout)
-            .unwrap_or_else(|why| DeliveryResult::new(Answer::Failed, why));
+            .unwrap_or(Err(DeliveryError::Timeout { deadline }))
+            .unwrap_or_else(|why| DeliveryResult::new(Answer::Failed, why.to_string()));
         match reply.answer {
             Answer::Taken => self
                 .sizer
@@ -450,7 +464,7 @@ impl Sender {
         }
     }
 
-    async fn connect(&self) -> Result<(Endpoint, Box<dyn Stream>), String> {
+    async fn connect(&self) -> Result<(Endpoint, Box<dyn Stream>), DeliveryError> {
         let settings = Arc::clone(&self.service.settings.borrow());
         let mut endpoint = Endpoint::new(&self.target.url, &settings.may_call)?;
         let stream = settings.calls.connect(&mut endpoint).await?;
@@ -461,7 +475,7 @@ impl Sender {
         &self,
         export: &str,
         batch: &[RenderedEvent],
-    ) -> Result<DeliveryResult, String> {
+    ) -> Result<DeliveryResult, DeliveryError> {
         let job = AppJob {
             name: &self.name,
             export,
@@ -472,11 +486,11 @@ impl Sender {
             Err(JobError::NotBegun(why)) => {
                 return Ok(DeliveryResult::new(Answer::Unavailable, why.to_owned()));
             }
-            Err(JobError::Failed(why) | JobError::Unknown(why)) => return Err(why.to_owned()),
+            Err(error @ (JobError::Failed(_) | JobError::Unknown(_))) => return Err(error.into()),
             Ok(output) => output,
         };
         let refused = refused_in(output.as_bytes(), batch)
-            .map_err(|problem| format!("the app's result confirms nothing: {problem}"))?;
+            .map_err(|problem| DeliveryError::Unconfirmed { problem })?;
         Ok(DeliveryResult {
             refused,
             ..DeliveryResult::new(Answer::Taken, String::new())
@@ -488,7 +502,7 @@ impl Sender {
         endpoint: Endpoint,
         stream: Box<dyn Stream>,
         batch: &[RenderedEvent],
-    ) -> Result<DeliveryResult, String> {
+    ) -> Result<DeliveryResult, DeliveryError> {
         let events = join_events(batch);
         let (content_type, body) = if self.target.single {
             ("application/cloudevents+json", events)

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
 use ringfort_base::time;
-use ringfort_net::call::session::{BufferedResponse, Session};
+use ringfort_net::call::session::{BufferedResponse, Session, SessionError};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
@@ -20,7 +20,7 @@ use ringfort_proto::control::format::Level;
 use ringfort_proto::site::Dial;
 use ringfort_proto::site::exchange::{self, Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::settings::calls::Calls;
+use ringfort_runtime::settings::calls::{CallError, Calls, Isolated};
 
 /// How long the other site may send nothing.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,6 +33,33 @@ pub(super) const TEXT_CHARS_MAX: usize = 600;
 /// Every certificate that a cluster issues to its machines has this name, so verification also
 /// works through a NAT.
 const MACHINE_TLS_NAME: &str = "localhost";
+
+/// Why the addresses of a site are refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error("give 1 to {ADDRESSES_MAX}")]
+    Count,
+    #[error("write each as https://host.example:7480")]
+    Malformed,
+}
+
+/// Why a machine of the other site has not responded.
+#[derive(Debug, thiserror::Error)]
+pub enum LineError {
+    #[error(transparent)]
+    Isolated(#[from] Isolated),
+    #[error(transparent)]
+    Connect(#[from] CallError),
+    /// The authority from the invite has not signed the machine's certificate.
+    #[error(
+        "{0}; a proxy must not inspect this connection; if that site has replaced its authority, link again"
+    )]
+    UnknownIssuer(#[source] ConnectError),
+    #[error(transparent)]
+    Handshake(#[from] hyper::Error),
+    #[error(transparent)]
+    Session(#[from] SessionError),
+}
 
 pub(super) struct SiteConnection<'s> {
     site: &'s SiteService,
@@ -65,9 +92,9 @@ fn host_and_port(address: &str) -> Option<&str> {
 }
 
 /// Checks the form of addresses, and removes a slash at their end.
-pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
+pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, AddressError> {
     if !(1..=ADDRESSES_MAX).contains(&addresses.len()) {
-        return Err(format!("give 1 to {ADDRESSES_MAX}"));
+        return Err(AddressError::Count);
     }
 
     let check = |address: &String| {
@@ -80,7 +107,7 @@ pub(super) fn checked(addresses: &[String]) -> Result<Vec<String>, String> {
             && allowed.is_some_and(|may_call| Endpoint::new(address, &may_call).is_ok());
         is_valid
             .then(|| address.to_owned())
-            .ok_or_else(|| "write each as https://host.example:7480".to_owned())
+            .ok_or(AddressError::Malformed)
     };
     addresses.iter().map(check).collect()
 }
@@ -205,7 +232,7 @@ impl<'s> SiteConnection<'s> {
                 Ok(Some(response)) if response.status.is_success() => {
                     self.refused = None;
                     self.retry_after = Duration::ZERO;
-                    return self.decode_reply(&response.body).map_err(failed);
+                    return self.decode_reply(&response.body);
                 }
                 Ok(Some(BufferedResponse {
                     status,
@@ -241,14 +268,14 @@ impl<'s> SiteConnection<'s> {
         )))
     }
 
-    fn decode_reply(&mut self, response: &[u8]) -> Result<Reply, String> {
+    fn decode_reply(&mut self, response: &[u8]) -> Result<Reply, NodeError> {
         let session = self.session.take();
-        let frame = Frame::<Reply>::decode(response)?;
+        let frame = Frame::<Reply>::decode(response).map_err(|error| failed(error.to_string()))?;
         if frame.cluster != self.other {
-            return Err(format!(
+            return Err(failed(format!(
                 "cluster {} answers in place of site {}",
                 frame.cluster, self.other
-            ));
+            )));
         }
 
         self.session = session;
@@ -262,7 +289,7 @@ impl<'s> SiteConnection<'s> {
         &mut self,
         body: Bytes,
         idle_timeout: Duration,
-    ) -> Result<Option<BufferedResponse>, String> {
+    ) -> Result<Option<BufferedResponse>, LineError> {
         let mut session = if let Some(session) = self.session.take() {
             session
         } else {
@@ -305,18 +332,23 @@ pub async fn connect(
     calls: &Calls,
     dial: &Dial,
     endpoint: &mut Endpoint,
-) -> Result<Box<dyn Stream>, String> {
+) -> Result<Box<dyn Stream>, LineError> {
     let Some(authority) = &dial.authority else {
-        return calls.connect(endpoint).await;
+        return Ok(calls.connect(endpoint).await?);
     };
 
     calls.check_allowed()?;
     calls.route(endpoint);
     let trusted_roots = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
-    Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots)).await.map_err(|why| {
-        let advice = "a proxy must not inspect this connection; if that site has replaced its authority, link again";
-        if matches!(why, ConnectError::UnknownIssuer { .. }) { format!("{why}; {advice}") } else { why.to_string() }
-    })
+    Box::pin(endpoint.connect_with_tls_name(MACHINE_TLS_NAME, trusted_roots))
+        .await
+        .map_err(|why| {
+            if matches!(why, ConnectError::UnknownIssuer { .. }) {
+                LineError::UnknownIssuer(why)
+            } else {
+                LineError::Connect(why.into())
+            }
+        })
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::sources::run::Failure;
 use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
-use ringfort_net::call::{self, Endpoint};
+use ringfort_net::call::{self, Endpoint, EndpointError};
 use ringfort_net::client::Response;
 use ringfort_proto::sources::definition::Definition;
 use ringfort_proto::sources::guard::ImportFailure;
@@ -37,6 +37,19 @@ const CHUNKS_AHEAD: usize = 4;
 const ETAG_BYTES_MAX: usize = 256;
 
 type ChunkSender = mpsc::Sender<io::Result<Bytes>>;
+
+/// Why a source may not read from its URL or path.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LocationError {
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error("a source reads files only where ringfort.toml sets `import_dir`")]
+    NoImportDir,
+    #[error("`import_dir`: {0}")]
+    BadImportDir(#[source] io::Error),
+    #[error("the file is not below `import_dir`, which is {}", dir.display())]
+    Outside { dir: PathBuf },
+}
 
 /// What was learned about a file while it was copied.
 #[derive(Default)]
@@ -93,33 +106,31 @@ fn unreachable(reason: impl ToString) -> Failure {
 }
 
 /// Fails unless this machine's configuration lets a source read from its URL or path.
-pub(super) fn check_allowed(definition: &Definition, settings: &Settings) -> Result<(), String> {
+pub(super) fn check_allowed(
+    definition: &Definition,
+    settings: &Settings,
+) -> Result<(), LocationError> {
     match definition.origin() {
-        Some(_) => Endpoint::new(&definition.from, &settings.may_call).map(drop),
+        Some(_) => Endpoint::new(&definition.from, &settings.may_call)
+            .map(drop)
+            .map_err(LocationError::Endpoint),
         None => locate(&definition.from, settings).map(drop),
     }
 }
 
 /// Returns `import_dir` and the file's path in it. Symbolic links are not resolved yet.
-fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), String> {
+fn locate(from: &str, settings: &Settings) -> Result<(PathBuf, PathBuf), LocationError> {
     let dir = settings
         .import_dir
         .as_ref()
-        .ok_or("a source reads files only where ringfort.toml sets `import_dir`")?;
-    let dir = std::path::absolute(dir).map_err(|error| format!("`import_dir`: {error}"))?;
+        .ok_or(LocationError::NoImportDir)?;
+    let dir = std::path::absolute(dir).map_err(LocationError::BadImportDir)?;
     let path = dir.join(from);
     if path.starts_with(&dir) {
         Ok((dir, path))
     } else {
-        Err(outside(&dir))
+        Err(LocationError::Outside { dir })
     }
-}
-
-fn outside(dir: &Path) -> String {
-    format!(
-        "the file is not below `import_dir`, which is {}",
-        dir.display()
-    )
 }
 
 /// Returns `None` if the server reports that the file still has this ETag.
@@ -174,7 +185,7 @@ async fn request(
         url = call::location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
         let next = endpoint
             .redirect_target(&url, &settings.may_call)
-            .map_err(|why| refused(&why))?;
+            .map_err(|why| refused(&why.to_string()))?;
         if !next.has_origin_of(&endpoint) {
             secret = None;
         }
@@ -298,16 +309,15 @@ async fn download(
     };
 
     loop {
-        let chunk = timeout(STALL_TIMEOUT, response.next_chunk())
-            .await
-            .unwrap_or_else(|_timed_out| Err(stalled()));
-        let cut = |reason| {
+        let chunk = timeout(STALL_TIMEOUT, response.next_chunk()).await;
+        let cut = |reason: &dyn std::fmt::Display| {
             Failure::new(
                 ImportFailure::CutOff,
                 format!("after {} bytes: {reason}", facts.bytes),
             )
         };
-        let Some(chunk) = chunk.map_err(cut)? else {
+        let chunk = chunk.map_err(|_timed_out| cut(&stalled()))?;
+        let Some(chunk) = chunk.map_err(|error| cut(&error))? else {
             return Ok(Some(facts));
         };
 
@@ -328,7 +338,11 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, Fail
     };
     let real = path.canonicalize().map_err(failed)?;
     if !real.starts_with(dir.canonicalize().map_err(failed)?) {
-        return Err(Failure::new(ImportFailure::Unreadable, outside(dir)));
+        let dir = dir.to_owned();
+        return Err(Failure::new(
+            ImportFailure::Unreadable,
+            LocationError::Outside { dir },
+        ));
     }
 
     // Opening a named pipe would wait for a writer.

@@ -13,6 +13,7 @@ use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;
 use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
@@ -22,11 +23,11 @@ const NAMED_MAX: usize = 5;
 const BUNDLE_ROWS: usize = 30;
 
 impl TaskService {
-    pub(super) fn record_connection(&self, task: &str, error: Option<&String>) {
+    pub(super) fn record_connection(&self, task: &str, error: Option<&CallError>) {
         let state = self.control.state();
         let mut errors = self.connect_errors.lock();
         errors.retain(|name, _| name != task && state.tasks.all.contains_key(name));
-        errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.clone()))));
+        errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.to_string()))));
     }
 
     /// Returns the failing tasks with their reasons. Sources are left out, because they have their

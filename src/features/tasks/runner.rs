@@ -16,6 +16,7 @@ use ringfort_base::limits::{
     NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS,
 };
 use ringfort_base::time;
+use ringfort_net::call::EndpointError;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::schedule::tick_text;
@@ -23,6 +24,7 @@ use ringfort_proto::tasks::scheduler::{Lease, over_limit};
 use ringfort_proto::tasks::state::Tasks;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
+use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker;
 
 /// The longest pause of a node whose program refuses connections.
@@ -32,6 +34,17 @@ const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
 /// The heartbeat interval of a node. Three may be lost.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_TIMEOUT_MS / 4);
+
+/// Why a task's program was not called.
+#[derive(Debug, thiserror::Error)]
+enum NotCalled {
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Connect(#[from] CallError),
+    #[error("it lost its turn before the call")]
+    LeaseLost,
+}
 
 impl TaskService {
     /// Runs until the node stops.
@@ -289,8 +302,8 @@ impl TaskService {
             // This node may have been suspended since it got the try.
             self.beat(name, lease.fence)
                 .await
-                .map_err(|_over| "it lost its turn before the call")?;
-            Ok::<_, String>((endpoint, stream))
+                .map_err(|_over| NotCalled::LeaseLost)?;
+            Ok::<_, NotCalled>((endpoint, stream))
         };
         let (endpoint, stream) = match connect.await {
             Ok(connected) => connected,
@@ -315,7 +328,10 @@ impl TaskService {
         ];
         let (status, text, retry_after) = match endpoint.post(stream, &headers).await {
             Ok(response) => response,
-            Err(reason) => return (Outcome::Unknown, reason),
+            Err(error) => {
+                let reason = format!("the program sent no complete response: {error}");
+                return (Outcome::Unknown, reason);
+            }
         };
 
         if status == StatusCode::ACCEPTED {

@@ -1,12 +1,46 @@
-//! Distinguishes a proxy's error page from a server's response. Such a page may quote the request
-//! with its secrets.
+//! The failures of a proxy, and how to tell its error page from a server's response. Such a page
+//! may quote the request with its secrets.
+
+use std::io;
 
 use hyper::HeaderMap;
 
 use super::RequestError;
+use crate::resolve::ResolveError;
+
+/// Why a proxy gives no connection to a server. The message continues "the proxy HOST:PORT".
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    #[error("is not reached: {0}")]
+    Resolve(#[source] ResolveError),
+    #[error("is not reached: {}", describe_io_error(.0))]
+    Unreachable(#[source] io::Error),
+    #[error("does not answer")]
+    Timeout,
+    #[error("closed the connection")]
+    Closed,
+    #[error("sends no valid HTTP response")]
+    NotHttp,
+    #[error(
+        "answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy offers Basic authentication"
+    )]
+    LoginRequired,
+    #[error("answers 403; its rules must allow CONNECT to this host and port")]
+    Forbidden,
+    #[error("answers {status}, so it does not reach the server")]
+    Refused { status: u16 },
+}
+
+fn describe_io_error(error: &io::Error) -> String {
+    if error.kind() == io::ErrorKind::TimedOut {
+        "no answer".to_owned()
+    } else {
+        error.to_string()
+    }
+}
 
 /// The error codes of Squid and RFC 9209 which guarantee that the request never reached the server.
-const NOT_SENT_CODES: [&str; 15] = [
+pub(super) const NOT_SENT_CODES: [&str; 15] = [
     "ERR_ACCESS_DENIED",
     "ERR_CACHE_ACCESS_DENIED",
     "ERR_CONNECT_FAIL",
@@ -41,10 +75,9 @@ pub fn from_headers(status: u16, headers: &HeaderMap) -> Option<RequestError> {
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .next()
         .unwrap_or_default();
-    let text = format!("the proxy responds with {status} {code:.40} in place of the server");
-    Some(RequestError {
-        text,
-        may_have_arrived: !NOT_SENT_CODES.contains(&code),
+    Some(RequestError::ProxyPage {
+        status,
+        code: code.to_owned(),
     })
 }
 
@@ -62,7 +95,7 @@ mod tests {
                 .into_iter()
                 .collect();
             assert_eq!(
-                super::from_headers(503, &headers).map(|error| error.may_have_arrived),
+                super::from_headers(503, &headers).map(|error| error.may_have_arrived()),
                 may_have_arrived,
                 "{value}"
             );

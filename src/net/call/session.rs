@@ -7,7 +7,7 @@ use hyper::body::Bytes;
 use hyper::{Request, StatusCode, header};
 use tokio::time::timeout;
 
-use super::{Endpoint, retry_after};
+use super::{Endpoint, RequestError, retry_after};
 use crate::client::{self, Connection, Stream};
 
 /// The slowest upload that does not count as a stall.
@@ -19,16 +19,30 @@ pub struct BufferedResponse {
     pub retry_after: Option<Duration>,
 }
 
+/// Why a request in a [`Session`] got no complete response.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    #[error("{address}: {source}")]
+    Request {
+        address: String,
+        source: RequestError,
+    },
+    #[error("{address}: no answer")]
+    Timeout { address: String },
+    #[error("{address}: the response stalled")]
+    Stalled { address: String },
+    #[error("{address}: the response is too large")]
+    TooLarge { address: String },
+}
+
 pub struct Session {
     endpoint: Endpoint,
     connection: Connection,
 }
 
 impl Session {
-    pub async fn open(endpoint: Endpoint, stream: Box<dyn Stream>) -> Result<Self, String> {
-        let connection = Connection::open(stream)
-            .await
-            .map_err(|error| error.to_string())?;
+    pub async fn open(endpoint: Endpoint, stream: Box<dyn Stream>) -> hyper::Result<Self> {
+        let connection = Connection::open(stream).await?;
         Ok(Self {
             endpoint,
             connection,
@@ -44,14 +58,17 @@ impl Session {
         body: Bytes,
         bytes_max: usize,
         idle_timeout: Duration,
-    ) -> Result<BufferedResponse, String> {
+    ) -> Result<BufferedResponse, SessionError> {
         let Self {
             endpoint,
             connection,
         } = self;
         let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
-        let failed =
-            |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
+        let address = || format!("{}:{}", endpoint.host, endpoint.port);
+        let failed = |source: RequestError| SessionError::Request {
+            address: address(),
+            source,
+        };
 
         let host = endpoint
             .uri
@@ -63,7 +80,7 @@ impl Session {
             .header(header::CONTENT_TYPE, "application/octet-stream");
         let request = request
             .body(client::full_body(body))
-            .map_err(|error| failed(&error))?;
+            .map_err(|error| failed(error.into()))?;
 
         let response = timeout(
             idle_timeout + Duration::from_secs(upload_s),
@@ -71,19 +88,19 @@ impl Session {
         )
         .await;
         let mut response = response
-            .map_err(|_elapsed| failed(&"no answer"))?
-            .map_err(|error| failed(&error))?;
+            .map_err(|_elapsed| SessionError::Timeout { address: address() })?
+            .map_err(|error| failed(error.into()))?;
 
         let mut received = Vec::new();
-        let stalled = |_elapsed| failed(&"the response stalled");
+        let stalled = |_elapsed| SessionError::Stalled { address: address() };
         while let Some(chunk) = timeout(idle_timeout, response.next_chunk())
             .await
             .map_err(stalled)?
-            .map_err(|error| failed(&error))?
+            .map_err(|error| failed(error.into()))?
         {
             received.extend_from_slice(&chunk);
             if received.len() > bytes_max {
-                return Err(failed(&"the response is too large"));
+                return Err(SessionError::TooLarge { address: address() });
             }
         }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
+use crate::call::proxy_error::ProxyError;
 use crate::client::Stream;
 use ringfort_base::proxy::Proxy;
 
@@ -12,19 +13,12 @@ use ringfort_base::proxy::Proxy;
 const TIMEOUT: Duration = Duration::from_secs(15);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-pub(super) fn auth_required_message(proxy: &Proxy) -> String {
-    format!(
-        "the proxy {proxy} answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy \
-         offers Basic authentication"
-    )
-}
-
 /// Sends `CONNECT` to the proxy on `stream`. On success, `stream` is a tunnel to `target`.
 pub(super) async fn open(
     stream: &mut impl Stream,
     proxy: &Proxy,
     target: &str,
-) -> Result<(), String> {
+) -> Result<(), ProxyError> {
     let login = proxy
         .authorization
         .as_ref()
@@ -37,32 +31,27 @@ pub(super) async fn open(
 
     let status = timeout(TIMEOUT, exchange(stream, &request))
         .await
-        .unwrap_or(Err("does not answer"));
-    match status.map_err(|why| format!("the proxy {proxy} {why}"))? {
+        .unwrap_or(Err(ProxyError::Timeout))?;
+    match status {
         200..=299 => Ok(()),
-        407 => Err(auth_required_message(proxy)),
-        403 => Err(format!(
-            "the proxy {proxy} answers 403; its rules must allow CONNECT to this host and port"
-        )),
-        status => Err(format!(
-            "the proxy {proxy} answers {status}, so it does not reach the server"
-        )),
+        407 => Err(ProxyError::LoginRequired),
+        403 => Err(ProxyError::Forbidden),
+        status => Err(ProxyError::Refused { status }),
     }
 }
 
 /// Sends `request` and returns the response status. This cannot consume tunnelled bytes, because
 /// the server sends nothing before its client does.
-async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'static str> {
-    const CLOSED: &str = "closed the connection";
+async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, ProxyError> {
     stream
         .write_all(request.as_bytes())
         .await
-        .map_err(|_broken| CLOSED)?;
+        .map_err(|_broken| ProxyError::Closed)?;
 
     let mut head = Vec::with_capacity(1024);
     while head.len() < HEAD_BYTES_MAX {
         if !matches!(stream.read_buf(&mut head).await, Ok(1..)) {
-            return Err(CLOSED);
+            return Err(ProxyError::Closed);
         }
 
         let mut headers = [httparse::EMPTY_HEADER; 64];
@@ -73,5 +62,5 @@ async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'stat
             _ => break,
         }
     }
-    Err("sends no valid HTTP response")
+    Err(ProxyError::NotHttp)
 }

@@ -326,8 +326,8 @@ impl Arrival {
             ));
         }
 
-        if let Err(text) = shared.versions.agree(&hello.versions) {
-            return Err((Count::VersionRefused, Reason::Versions, text));
+        if let Err(error) = shared.versions.agree(&hello.versions) {
+            return Err((Count::VersionRefused, Reason::Versions, error.to_string()));
         }
 
         match (self.certified_node, hello.purpose) {
@@ -365,7 +365,11 @@ impl Arrival {
             }
             Some(peer) => match shared.admit(&peer, incarnation, Met::From(self.from.ip())) {
                 Ok(()) => Ok(Admission::Peer(peer, lane, incarnation)),
-                Err(text) => Err((Count::EarlierIncarnation, Reason::SameNode, text)),
+                Err(error) => Err((
+                    Count::EarlierIncarnation,
+                    Reason::SameNode,
+                    error.to_string(),
+                )),
             },
             None if let Some(why) = shared.inbox.removed(node) => {
                 Err((Count::NotAdmitted, Reason::Removed, why))

@@ -1,6 +1,7 @@
 //! A crash sender connection delivers one crash report from a process without a store. It presents
 //! the node's certificate, but is not a lane and does not count as an incarnation of the node.
 
+use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +13,35 @@ use crate::peer::arrive::{ArrivalPermit, Incoming};
 use crate::peer::count::Count;
 use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
-use crate::resolve;
+use crate::resolve::{self, ResolveError};
 use crate::tls::{PeerIdentity, PeerTls};
 use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
 use crate::wire::{FrameError, Kind, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
+
+/// Why a peer has not confirmed a crash report.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    #[error(transparent)]
+    Identity(#[from] rustls::Error),
+    #[error("is not written as host:port")]
+    MalformedAddress,
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    #[error("has no address")]
+    NoAddress,
+    #[error(transparent)]
+    Connect(#[from] io::Error),
+    #[error(transparent)]
+    Disconnected(#[from] Disconnect),
+    #[error("{}", refusal.text)]
+    Refused { refusal: Refusal },
+    #[error("the node is overloaded, or failed to handle the report")]
+    NoResponse,
+    #[error("no answer in time")]
+    Timeout,
+}
 
 pub(super) struct CrashSender {
     stream: Incoming,
@@ -84,9 +108,9 @@ pub async fn ask(
     address: &str,
     body: &[u8],
     timeout: Duration,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, SendError> {
     let result = tokio::time::timeout(timeout, send_request(identity, to, address, body)).await;
-    result.unwrap_or_else(|_elapsed| Err("no answer in time".to_owned()))
+    result.unwrap_or(Err(SendError::Timeout))
 }
 
 async fn send_request(
@@ -94,48 +118,42 @@ async fn send_request(
     to: NodeId,
     address: &str,
     body: &[u8],
-) -> Result<Vec<u8>, String> {
-    let describe = |error: std::io::Error| error.to_string();
-    let tls = PeerTls::new(identity).map_err(|error| error.to_string())?;
+) -> Result<Vec<u8>, SendError> {
+    let tls = PeerTls::new(identity)?;
 
     let host_port = address
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = host_port.ok_or("is not written as host:port")?;
-    let addresses = resolve::resolve(host, port)
-        .await
-        .map_err(|error| error.to_string())?;
+    let (host, port) = host_port.ok_or(SendError::MalformedAddress)?;
+    let addresses = resolve::resolve(host, port).await?;
 
-    let mut last_error = "has no address".to_owned();
+    let mut last_error = SendError::NoAddress;
     for socket_address in addresses {
         let tcp = match TcpStream::connect(socket_address).await {
             Ok(tcp) => tcp,
             Err(error) => {
-                last_error = describe(error);
+                last_error = error.into();
                 continue;
             }
         };
 
-        stream::configure_socket(&tcp).map_err(describe)?;
-        let mut stream = Stream::new(tls.dial(tcp, to).await.map_err(describe)?);
-        let (kind, response) = exchange_frames(&mut stream, body)
-            .await
-            .map_err(|ended| ended.to_string())?;
+        stream::configure_socket(&tcp)?;
+        let mut stream = Stream::new(tls.dial(tcp, to).await?);
+        let (kind, response) = exchange_frames(&mut stream, body).await?;
         let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
 
         return match kind {
             Kind::Response => Ok(response),
-            Kind::Refusal => Err(Refusal::decode(&response)
-                .map_or_else(|error| error.to_string(), |refusal| refusal.text)),
+            Kind::Refusal => Err(SendError::Refused {
+                refusal: Refusal::decode(&response).map_err(Disconnect::Frame)?,
+            }),
             Kind::NoResponse
             | Kind::Hello
             | Kind::Message
             | Kind::Request
             | Kind::Ping
             | Kind::Pong
-            | Kind::Part => {
-                Err("the node is overloaded, or failed to handle the report".to_owned())
-            }
+            | Kind::Part => Err(SendError::NoResponse),
         };
     }
     Err(last_error)

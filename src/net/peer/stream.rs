@@ -24,7 +24,7 @@ const PEER_UNACKED_MAX: Duration = Duration::from_secs(2);
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Disconnect {
+pub enum Disconnect {
     #[error("the other side closed the connection")]
     Closed,
     /// An error of the operating system or of TLS.

@@ -57,15 +57,27 @@ pub enum DuplicateNode {
     Fenced { by: NodeId, why: String },
 }
 
+/// A later incarnation of the node is admitted.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a later start of machine {node} is {}spoken with: its directory was copied, or put back",
+    other.map(|place| format!("at {place} and ")).unwrap_or_default()
+)]
+pub(super) struct Superseded {
+    node: NodeId,
+    /// The admitted machine, if its address is known.
+    other: Option<Met>,
+}
+
 impl Shared {
     /// Admits this incarnation of a peer, which was seen at `seen_at`. Otherwise it reports the
-    /// duplicate and returns the text of the refusal.
+    /// duplicate.
     pub(super) fn admit(
         &self,
         peer: &Peer,
         incarnation: Option<Incarnation>,
         seen_at: Met,
-    ) -> Result<(), String> {
+    ) -> Result<(), Superseded> {
         let listen_address = peer.listen_address();
         let current = peer.incarnations.current();
         let is_silent = || {
@@ -91,18 +103,13 @@ impl Shared {
             .filter(|listen_address| Some(*listen_address) != previous_address)
             .map(Met::At);
         let other = listen_address.or_else(|| peer.source_ip().map(Met::From));
-        let place = other
-            .map(|other| format!("at {other} and "))
-            .unwrap_or_default();
 
         self.inbox.twin(DuplicateNode::Refused {
             node,
             there: seen_at.with_known_port(previous_address),
             other,
         });
-        Err(format!(
-            "a later start of machine {node} is {place}spoken with: its directory was copied, or put back"
-        ))
+        Err(Superseded { node, other })
     }
 }
 

@@ -90,24 +90,35 @@ pub struct Refusal {
     pub text: String,
 }
 
+/// Why two nodes cannot talk to each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Incompatible {
+    #[error(
+        "this node speaks the versions {} to {}, the other {} to {}",
+        ours.lowest, ours.highest, theirs.lowest, theirs.highest
+    )]
+    Versions { ours: Versions, theirs: Versions },
+    /// The required features that this node lacks, and those that the other one lacks.
+    #[error("features are missing: {here:#x} on this node, {there:#x} on the other")]
+    Features { here: u64, there: u64 },
+}
+
 impl Versions {
-    /// The highest common version. Fails with a message for the operator if there is none, or if
-    /// one side lacks a feature that the other requires.
-    pub fn agree(&self, theirs: &Self) -> Result<u16, String> {
+    /// The highest common version. Fails if there is none, or if one side lacks a feature that the
+    /// other requires.
+    pub fn agree(&self, theirs: &Self) -> Result<u16, Incompatible> {
         let version = self.highest.min(theirs.highest);
         if version < self.lowest.max(theirs.lowest) {
-            return Err(format!(
-                "this node speaks the versions {} to {}, the other {} to {}",
-                self.lowest, self.highest, theirs.lowest, theirs.highest
-            ));
+            return Err(Incompatible::Versions {
+                ours: *self,
+                theirs: *theirs,
+            });
         }
 
-        let unknown = theirs.required & !self.features;
-        let missing = self.required & !theirs.features;
-        if unknown | missing != 0 {
-            return Err(format!(
-                "features are missing: {unknown:#x} on this node, {missing:#x} on the other"
-            ));
+        let here = theirs.required & !self.features;
+        let there = self.required & !theirs.features;
+        if here | there != 0 {
+            return Err(Incompatible::Features { here, there });
         }
         Ok(version)
     }

@@ -329,7 +329,7 @@ fn versions_agree_on_the_highest_in_common_or_name_both() {
     assert_eq!(of(4, 5).agree(&of(4, 5)), Ok(5));
     assert_eq!(of(4, 5).agree(&of(5, 6)), Ok(5));
     assert_eq!(of(4, 5).agree(&of(3, 4)), Ok(4));
-    let refused = of(4, 5).agree(&of(6, 7)).unwrap_err();
+    let refused = of(4, 5).agree(&of(6, 7)).unwrap_err().to_string();
     assert!(refused.contains("4 to 5"), "{refused}");
     assert!(refused.contains("6 to 7"), "{refused}");
     assert!(of(4, 5).agree(&of(2, 3)).is_err());
@@ -342,12 +342,14 @@ fn versions_agree_on_the_highest_in_common_or_name_both() {
         of(4, 5)
             .agree(&asking)
             .unwrap_err()
+            .to_string()
             .contains("0x2 on this node")
     );
     assert!(
         asking
             .agree(&of(4, 5))
             .unwrap_err()
+            .to_string()
             .contains("0x2 on the other")
     );
 }

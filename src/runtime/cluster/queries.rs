@@ -36,6 +36,23 @@ pub struct Unanswered {
     pub why: String,
 }
 
+/// Why a peer gave no response to a [`DiagnosisQuery`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    #[error("it is down")]
+    Down,
+    #[error("it still runs release {release}")]
+    OldRelease { release: String },
+    /// `reason` is the error of [`Cluster::diagnose`].
+    #[error("{reason}")]
+    NoResponse { reason: &'static str },
+    /// `reason` is the peer's own text.
+    #[error("{reason}")]
+    Refused { reason: String },
+    #[error("{NOT_UNDERSTOOD}")]
+    NotUnderstood,
+}
+
 /// Encodes a document as the response to a [`DiagnosisQuery`].
 pub fn answer(document: &impl Serialize) -> DiagnosisResponse {
     serde_json::to_vec(document).map_or(DiagnosisResponse::Nothing, |json| {
@@ -134,24 +151,27 @@ impl Cluster {
         let mut unanswered = Vec::new();
         for ((_, machine), reply) in others.into_iter().zip(replies) {
             let decoded = reply.and_then(|json| {
-                serde_json::from_slice(&json.0).map_err(|_invalid| NOT_UNDERSTOOD.to_owned())
+                serde_json::from_slice(&json.0).map_err(|_invalid| QueryError::NotUnderstood)
             });
             match decoded {
                 Ok(response) => responses.push(response),
-                Err(why) => unanswered.push(Unanswered { machine, why }),
+                Err(error) => unanswered.push(Unanswered {
+                    machine,
+                    why: error.to_string(),
+                }),
             }
         }
 
         (responses, unanswered)
     }
 
-    /// Sends a request to one peer, and returns its JSON. The error is a reason to show to users.
+    /// Sends a request to one peer, and returns its JSON.
     pub async fn ask_json(
         self: &Arc<Self>,
         node: NodeId,
         query: DiagnosisQuery,
         within: Duration,
-    ) -> Result<Blob, String> {
+    ) -> Result<Blob, QueryError> {
         let release = self
             .control
             .state()
@@ -160,10 +180,10 @@ impl Cluster {
             .unwrap_or_default();
 
         if !self.is_up(node) {
-            return Err("it is down".to_owned());
+            return Err(QueryError::Down);
         }
         if needs_level_four(&query) && Level::of(&release) < Level::FOUR {
-            return Err(format!("it still runs release {release}"));
+            return Err(QueryError::OldRelease { release });
         }
 
         match self
@@ -171,9 +191,9 @@ impl Cluster {
             .await
         {
             Ok(DiagnosisResponse::Json(json)) => Ok(json),
-            Ok(DiagnosisResponse::Refused(why)) => Err(why),
-            Ok(_) => Err(NOT_UNDERSTOOD.to_owned()),
-            Err(why) => Err(why.to_owned()),
+            Ok(DiagnosisResponse::Refused(reason)) => Err(QueryError::Refused { reason }),
+            Ok(_) => Err(QueryError::NotUnderstood),
+            Err(reason) => Err(QueryError::NoResponse { reason }),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The mail settings, and the message headers that follow from them.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -52,6 +53,24 @@ pub enum Security {
     None,
 }
 
+/// Why a mail setting is unusable, or a message cannot be composed.
+#[derive(Debug, thiserror::Error)]
+pub enum MailError {
+    #[error("write it as smtp://HOST or smtp://HOST:PORT")]
+    MalformedRelay,
+    #[error("{address:?} has a control character")]
+    ControlCharacter { address: String },
+    #[error("`{address}` is no mail address; separate several by commas")]
+    MalformedAddress { address: String },
+    #[error("{}: {source}", path.display())]
+    PasswordFile { path: PathBuf, source: io::Error },
+    /// The system gave no random bytes for the `Message-ID`.
+    #[error(transparent)]
+    Random(io::Error),
+    #[error(transparent)]
+    Compose(#[from] lettre::error::Error),
+}
+
 /// Fails if the relay at `server` would get the user's password without TLS.
 pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
     match parse_relay_url(server) {
@@ -81,20 +100,24 @@ pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
     is_host.then(|| (host.trim_matches(['[', ']']).to_owned(), port, security))
 }
 
-fn mailbox(text: &str) -> Result<Mailbox, String> {
+fn mailbox(text: &str) -> Result<Mailbox, MailError> {
     if text.contains(char::is_control) {
-        return Err(format!("{text:?} has a control character"));
+        return Err(MailError::ControlCharacter {
+            address: text.to_owned(),
+        });
     }
     text.parse()
-        .map_err(|_invalid| format!("`{text}` is no mail address; separate several by commas"))
+        .map_err(|_invalid| MailError::MalformedAddress {
+            address: text.to_owned(),
+        })
 }
 
 /// Validates the value of a setting that holds a relay or mail addresses. Other keys always pass.
-pub fn check(key: &str, value: &str) -> Result<(), String> {
+pub fn check(key: &str, value: &str) -> Result<(), MailError> {
     match key {
         MAIL_SERVER => parse_relay_url(value)
             .map(drop)
-            .ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
+            .ok_or(MailError::MalformedRelay),
         "mail_from" => mailbox(value).map(drop),
         "hub_url" => value
             .strip_prefix("mailto:")
@@ -204,13 +227,16 @@ impl MailOptions {
     }
 
     /// The relay's password, if there is one. It blocks, because it may read a file.
-    pub fn password(&self) -> Result<Option<String>, String> {
+    pub fn password(&self) -> Result<Option<String>, MailError> {
         Ok(match &self.password {
             None => None,
             Some(Password::OfCluster(secret)) => Some(secret.reveal().to_owned()),
             Some(Password::File(file)) => {
-                let text = std::fs::read_to_string(file)
-                    .map_err(|error| format!("{}: {error}", file.display()))?;
+                let text =
+                    std::fs::read_to_string(file).map_err(|source| MailError::PasswordFile {
+                        path: file.clone(),
+                        source,
+                    })?;
                 Some(
                     text.trim_start_matches('\u{feff}')
                         .lines()
@@ -222,10 +248,10 @@ impl MailOptions {
         })
     }
 
-    pub fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, String> {
+    pub fn message(&self, subject: &str, parts: MultiPart) -> Result<Vec<u8>, MailError> {
         let id = format!(
             "<{:032x}@ringfort>",
-            rng::u128().map_err(|error| error.to_string())?
+            rng::u128().map_err(MailError::Random)?
         );
 
         let mut message = Message::builder()
@@ -236,13 +262,10 @@ impl MailOptions {
             message = message.to(mailbox(to)?);
         }
 
-        message
-            .multipart(parts)
-            .map(|message| message.formatted())
-            .map_err(|error| error.to_string())
+        Ok(message.multipart(parts)?.formatted())
     }
 
-    pub fn text(&self, subject: &str, text: String) -> Result<Vec<u8>, String> {
+    pub fn text(&self, subject: &str, text: String) -> Result<Vec<u8>, MailError> {
         self.message(
             subject,
             MultiPart::mixed().singlepart(SinglePart::plain(text)),
@@ -273,8 +296,11 @@ mod tests {
             .into(),
         );
         assert_eq!(
-            MailOptions::of(&config, None, "n1").unwrap().password(),
-            Ok(None)
+            MailOptions::of(&config, None, "n1")
+                .unwrap()
+                .password()
+                .unwrap(),
+            None
         );
     }
 

@@ -1,11 +1,12 @@
 //! The public keys whose releases this machine accepts: the built-in ones, and those in
 //! `update_keys`.
 
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use rust_embed::RustEmbed;
 use self_update::VerifyingKey;
-use zipsign_api::keys::{parse_signing_key, parse_verifying_key};
+use zipsign_api::keys::{ParseKeyError, parse_signing_key, parse_verifying_key};
 
 use ringfort_base::codec;
 
@@ -16,30 +17,47 @@ const INLINE: &str = "ed25519:";
 #[folder = "../../installer/keys"]
 struct BuiltIn;
 
-fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
-    parse_verifying_key(bytes)
-        .map(|key| key.to_bytes())
-        .map_err(|error| match parse_signing_key(bytes) {
-            Ok(_) => {
-                "this is a private key, which stays with the vendor; give its public key".to_owned()
-            }
-            Err(_) => error.to_string(),
-        })
+/// Why a public key for releases cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseKeyError {
+    #[error("`{INLINE}` needs 64 hex digits")]
+    MalformedInline,
+    #[error("{}: {source}", path.display())]
+    Io { path: PathBuf, source: io::Error },
+    #[error("{}: {source}", path.display())]
+    MalformedFile {
+        path: PathBuf,
+        source: ParseKeyError,
+    },
+    #[error(
+        "{}: this is a private key, which stays with the vendor; give its public key",
+        path.display()
+    )]
+    Private { path: PathBuf },
 }
 
-fn read(entry: &str) -> Result<VerifyingKey, String> {
+fn parse(bytes: &[u8]) -> Result<VerifyingKey, ParseKeyError> {
+    parse_verifying_key(bytes).map(|key| key.to_bytes())
+}
+
+fn read(entry: &str) -> Result<VerifyingKey, ReleaseKeyError> {
     match entry.strip_prefix(INLINE) {
-        Some(hex) => codec::from_hex(hex).ok_or_else(|| format!("`{INLINE}` needs 64 hex digits")),
+        Some(hex) => codec::from_hex(hex).ok_or(ReleaseKeyError::MalformedInline),
         None => read_file(Path::new(entry)),
     }
 }
 
 /// Reads a public key from a file. Blocks.
-pub fn read_file(path: &Path) -> Result<VerifyingKey, String> {
-    let key = std::fs::read(path)
-        .map_err(|error| error.to_string())
-        .and_then(|bytes| parse(&bytes));
-    key.map_err(|why| format!("{}: {why}", path.display()))
+pub fn read_file(path: &Path) -> Result<VerifyingKey, ReleaseKeyError> {
+    let path = path.to_owned();
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(source) => return Err(ReleaseKeyError::Io { path, source }),
+    };
+    parse(&bytes).map_err(|source| match parse_signing_key(&bytes) {
+        Ok(_) => ReleaseKeyError::Private { path },
+        Err(_) => ReleaseKeyError::MalformedFile { path, source },
+    })
 }
 
 /// The built-in and the configured keys. A key that cannot be read is skipped. Blocks.
@@ -48,17 +66,19 @@ pub fn trusted(configured: &[String]) -> Vec<VerifyingKey> {
         .filter(|name| name.ends_with(".pub"))
         .filter_map(|name| BuiltIn::get(&name));
     let configured = configured.iter().map(|entry| {
-        read(entry).inspect_err(|error| tracing::error!(error, "a key for releases cannot be read"))
+        read(entry).inspect_err(|error| {
+            let error = error.to_string();
+            tracing::error!(error, "a key for releases cannot be read");
+        })
     });
     built_in
-        .map(|file| parse(&file.data))
-        .chain(configured)
-        .flatten()
+        .filter_map(|file| parse(&file.data).ok())
+        .chain(configured.flatten())
         .collect()
 }
 
 /// Replaces each file name in a list with the key in that file. Blocks.
-pub fn inline(list: &str) -> Result<String, String> {
+pub fn inline(list: &str) -> Result<String, ReleaseKeyError> {
     let entries = list
         .split(',')
         .map(str::trim)
@@ -72,13 +92,13 @@ mod tests {
     use zipsign_api::SigningKey;
     use zipsign_api::keys::encode_signing_key;
 
+    use super::{ReleaseKeyError, read_file};
+
     #[test]
     fn a_private_key_is_named_as_one() {
         let private = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
-        assert!(
-            super::parse(private.as_bytes())
-                .unwrap_err()
-                .starts_with("this is a private key")
-        );
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), private.as_bytes()).unwrap();
+        std::assert_matches!(read_file(file.path()), Err(ReleaseKeyError::Private { .. }));
     }
 }

@@ -248,9 +248,8 @@ impl Configuration {
         }
 
         let checked = self.machine.lock().in_force.check_shared(key, &value);
-        checked
-            .and_then(|()| mail::check(key, &value))
-            .map_err(|why| invalid(key, why))?;
+        checked.map_err(|why| invalid(key, why))?;
+        mail::check(key, &value).map_err(|why| invalid(key, why))?;
 
         let read = move || match key {
             // The other machines do not have the owner's files.
