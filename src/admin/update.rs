@@ -12,6 +12,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, watch};
 
+use crate::update::archive::ReleaseError;
 use crate::update::program::InstalledProgram;
 use crate::update::view::UpdateView;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
@@ -30,11 +31,13 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::{DataDisk, Pieces};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::slots;
 
@@ -75,7 +78,16 @@ impl Order {
 }
 
 /// Downloads a release into the data directory. `None` if there is none. Blocks.
-pub type Download = Box<dyn FnOnce(&Path) -> Result<Option<File>, String> + Send>;
+pub type Download = Box<dyn FnOnce(&Path) -> Result<Option<File>, DownloadError> + Send>;
+
+/// Why a [`Download`] fails.
+#[derive(Debug, thiserror::Error)]
+pub enum DownloadError {
+    #[error(transparent)]
+    Vendor(#[from] VendorError),
+    #[error(transparent)]
+    Hub(#[from] HubError),
+}
 
 /// The release and digest that the vendor has announced for a download.
 #[derive(Debug, Clone)]
@@ -178,10 +190,11 @@ impl Updates {
             .vendor
             .clone()
             .ok_or_else(missing)?;
-        let download =
-            move |data: &Path| vendor.fetch_newest_release(release::own(), channel, Some(data));
+        let download: Download = Box::new(move |data: &Path| {
+            Ok(vendor.fetch_newest_release(release::own(), channel, Some(data))?)
+        });
 
-        let Some(preview) = self.download(Box::new(download), None).await? else {
+        let Some(preview) = self.download(download, None).await? else {
             return Ok(None);
         };
 
@@ -203,7 +216,7 @@ impl Updates {
         let data = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
         let fetched = worker::block(RECEIVING, move || {
-            download(&data).map_err(NodeError::Unsuitable)
+            download(&data).map_err(|error| NodeError::Unsuitable(error.to_string()))
         });
         let Some(mut file) = fetched.await? else {
             return Ok(None);
@@ -382,14 +395,14 @@ impl Updates {
         Ok(Preview { release, file })
     }
 
-    /// Verifies the received file and moves it into its slot. Returns the release, or a message for
-    /// the operator as the inner error. `offered` describes the file if the cluster has yet to
-    /// accept it.
+    /// Verifies the received file and moves it into its slot. Returns the release, or why the file
+    /// is refused as the inner error. `offered` describes the file if the cluster has yet to accept
+    /// it.
     async fn unpack(
         &self,
         expected: Option<String>,
         offered: Option<ReleaseFile>,
-    ) -> Result<Result<String, String>, NodeError> {
+    ) -> Result<Result<String, ReleaseError>, NodeError> {
         let control = Arc::clone(&self.control);
         let data = self.disk.dir().to_owned();
         let keys = self.configuration.now().update_keys.clone();
@@ -402,9 +415,7 @@ impl Updates {
             );
             let unpacked = unpacked.and_then(|release| {
                 match expected.filter(|expected| *expected != release) {
-                    Some(expected) => Err(format!(
-                        "the file is release {release}, but it was offered as {expected}"
-                    )),
+                    Some(expected) => Err(ReleaseError::NotAsOffered { release, expected }),
                     None => Ok(release),
                 }
             });

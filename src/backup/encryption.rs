@@ -53,6 +53,19 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<P
     Ok(chunks)
 }
 
+/// Why the decryption of a backup cannot begin.
+#[derive(Debug, thiserror::Error)]
+pub enum DecryptError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("this file has age's text form; open it with `age --decrypt` first")]
+    Armored,
+    #[error("this backup is encrypted; give the file with its private key (`--key FILE`)")]
+    NoKeyFile,
+    #[error(transparent)]
+    Age(#[from] age_key::DecryptError),
+}
+
 /// A backup that is being decrypted.
 pub struct Decrypted<'r> {
     pub reader: Box<dyn Read + Send + 'r>,
@@ -65,14 +78,13 @@ pub struct Decrypted<'r> {
 pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
-) -> Result<Decrypted<'r>, String> {
+) -> Result<Decrypted<'r>, DecryptError> {
     let mut head = Vec::new();
     file.by_ref()
         .take(age_key::MAGIC.len() as u64)
-        .read_to_end(&mut head)
-        .map_err(|error| error.to_string())?;
+        .read_to_end(&mut head)?;
     if head.starts_with(b"-----BEGIN AGE") {
-        return Err("this file has age's text form; open it with `age --decrypt` first".to_owned());
+        return Err(DecryptError::Armored);
     }
 
     let is_encrypted = head == age_key::MAGIC;
@@ -86,9 +98,6 @@ pub fn decrypting_reader<'r>(
             reader: Box::new(age_key::decrypt(key_file, whole)?),
             public_keys: age_key::public_keys(key_file),
         }),
-        None => Err(
-            "this backup is encrypted; give the file with its private key (`--key FILE`)"
-                .to_owned(),
-        ),
+        None => Err(DecryptError::NoKeyFile),
     }
 }

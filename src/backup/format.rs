@@ -239,7 +239,40 @@ pub(super) struct Position {
     digest: u64,
 }
 
-/// Reads and verifies a backup. Its errors are sentences for the user.
+/// Why a backup cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The file is compressed or archived in a way that cannot be unpacked.
+    #[error(transparent)]
+    Unsupported(io::Error),
+    #[error("the file ends too early")]
+    Truncated,
+    #[error("the file is damaged: {0}")]
+    Damaged(#[source] io::Error),
+    #[error("the file is damaged: a line has no end")]
+    LineTooLong,
+    #[error("line {number} is damaged, or of a newer release: {source}")]
+    MalformedLine {
+        number: u64,
+        source: serde_json::Error,
+    },
+    #[error("the file is damaged: its checksum is not that of its lines")]
+    ChecksumMismatch,
+    #[error("the file is damaged: something follows its end")]
+    TrailingData,
+}
+
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            Self::Truncated
+        } else {
+            Self::Damaged(error)
+        }
+    }
+}
+
+/// Reads and verifies a backup.
 pub struct Reader<'r> {
     from: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
@@ -248,23 +281,14 @@ pub struct Reader<'r> {
     sum: Option<Running>,
 }
 
-fn describe_read_error(error: io::Error) -> String {
-    let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-    if is_truncated {
-        "the file ends too early".to_owned()
-    } else {
-        format!("the file is damaged: {error}")
-    }
-}
-
 impl<'r> Reader<'r> {
     /// Also accepts a backup that was unpacked or compressed again.
-    pub fn open(from: impl Read + 'r) -> Result<Self, String> {
+    pub fn open(from: impl Read + 'r) -> Result<Self, ReadError> {
         let plain = compressed::unpacked(from).map_err(|error| {
             if error.kind() == io::ErrorKind::InvalidData {
-                error.to_string()
+                ReadError::Unsupported(error)
             } else {
-                describe_read_error(error)
+                error.into()
             }
         })?;
         let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
@@ -287,30 +311,27 @@ impl<'r> Reader<'r> {
 
     /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because
     /// the checksum cannot be verified.
-    pub(super) fn skip_to(&mut self, position: Position) -> Result<(), String> {
+    pub(super) fn skip_to(&mut self, position: Position) -> Result<(), ReadError> {
         let skipped = position.bytes.saturating_sub(self.position.bytes);
-        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink())
-            .map_err(describe_read_error)?;
+        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink())?;
         self.position = position;
         self.sum = None;
         Ok(())
     }
 
     /// Returns `None` after the last line, once the checksum has matched.
-    pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
+    pub fn next_line(&mut self) -> Result<Option<Line<'_>>, ReadError> {
         self.line.clear();
         (&mut self.from)
             .take(LINE_BYTES_MAX)
-            .read_until(b'\n', &mut self.line)
-            .map_err(describe_read_error)?;
+            .read_until(b'\n', &mut self.line)?;
         if self.line.last() != Some(&b'\n') {
             let is_long = self.line.len() as u64 == LINE_BYTES_MAX;
-            let message = if is_long {
-                "the file is damaged: a line has no end"
+            return Err(if is_long {
+                ReadError::LineTooLong
             } else {
-                "the file ends too early"
-            };
-            return Err(message.to_owned());
+                ReadError::Truncated
+            });
         }
 
         let Position {
@@ -341,12 +362,11 @@ impl<'r> Reader<'r> {
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
 
-        let part: Part = serde_json::from_slice(&self.line).map_err(|error| {
-            format!(
-                "line {} is damaged, or of a newer release: {error}",
-                lines + 1
-            )
-        })?;
+        let part: Part =
+            serde_json::from_slice(&self.line).map_err(|source| ReadError::MalformedLine {
+                number: lines + 1,
+                source,
+            })?;
         let Part::End(end) = &part else {
             if let Some(sum) = &mut self.sum {
                 sum.add(&self.line);
@@ -360,11 +380,11 @@ impl<'r> Reader<'r> {
                 .as_ref()
                 .is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256)
         {
-            return Err("the file is damaged: its checksum is not that of its lines".to_owned());
+            return Err(ReadError::ChecksumMismatch);
         }
-        match self.from.fill_buf().map_err(describe_read_error)? {
+        match self.from.fill_buf()? {
             [] => Ok(None),
-            _ => Err("the file is damaged: something follows its end".to_owned()),
+            _ => Err(ReadError::TrailingData),
         }
     }
 }

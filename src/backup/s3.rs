@@ -10,7 +10,7 @@ mod error;
 mod objects;
 mod retention;
 mod scheduler;
-mod trial;
+pub mod trial;
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Lists the scheduled backups of all machines, and tests a backup directory.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
@@ -17,6 +18,7 @@ use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::Who;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// The most backups that a machine lists in one response.
@@ -26,6 +28,17 @@ const LISTED_BACKUPS_MAX: usize = 100;
 pub(super) const DEFAULT: &str = "default";
 pub(super) const CONFIGURED: &str = "configured";
 pub(super) const OFF: &str = "off";
+
+/// Why the test of a backup directory fails.
+#[derive(Debug, thiserror::Error)]
+pub enum DirectoryTestError {
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error("it cannot write in {}: {source}", dir.display())]
+    Unwritable { dir: PathBuf, source: io::Error },
+    #[error(transparent)]
+    NoRoom(io::Error),
+}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineBackups {
@@ -219,7 +232,10 @@ impl Backups {
     }
 
     /// Tests a backup directory by creating and removing a file, and describes the result.
-    pub async fn test_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
+    pub async fn test_directory(
+        &self,
+        Schedule { dir, .. }: Schedule,
+    ) -> Result<String, DirectoryTestError> {
         let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
         let dir_text = dir.display().to_string();
@@ -238,11 +254,10 @@ impl Backups {
             }))
         };
 
-        let space = worker::block("trying a setting", write)
-            .await
-            .map_err(|error| error.to_string())?;
-        let space = space.map_err(|error| format!("it cannot write in {dir_text}: {error}"))?;
-        let free_mib = space.map_err(|no_room| no_room.to_string())?;
+        let free_mib = worker::block("trying a setting", write)
+            .await?
+            .map_err(|source| DirectoryTestError::Unwritable { dir, source })?
+            .map_err(DirectoryTestError::NoRoom)?;
         Ok(format!(
             "it can write in {dir_text}, where {free_mib} MiB are free; {}",
             self.describe_contents()

@@ -630,13 +630,16 @@ impl Gossiper {
                 .map(|(id, member)| (*id, candidate(member)))
                 .collect();
 
-            if let Err(reason) = membership
+            if let Err(error) = membership
                 .control
                 .group
                 .reconcile(&members, &membership.cluster.live())
                 .await
             {
-                tracing::debug!(reason, "the control group could not be changed yet");
+                tracing::debug!(
+                    reason = error.to_string(),
+                    "the control group could not be changed yet"
+                );
             }
         }));
     }

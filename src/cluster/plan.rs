@@ -460,7 +460,7 @@ impl Ring {
         self.control
             .group
             .may_remove(&state, node, &live)
-            .map_err(NodeError::FewVoters)
+            .map_err(|error| NodeError::FewVoters(error.to_string()))
     }
 
     fn member_change(&self, node: NodeId) -> Result<MemberChange, NodeError> {

@@ -2,6 +2,7 @@
 //! next worker process, and the listening sockets stay open meanwhile, as in an update.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +31,15 @@ pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for each peer in [`Restarts::wait_for_peers_to_catch_up`].
 const SHARE_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a machine does not trust its configuration for a restart.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigCheckError {
+    #[error("it would not start again with its configuration ({why})")]
+    Invalid { why: String },
+    #[error(transparent)]
+    Unchecked(NodeError),
+}
 
 pub struct Restarts {
     control: Arc<Control>,
@@ -68,15 +78,18 @@ impl Restarts {
         self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
             .await?;
 
-        let result = if node == self.cluster.who.node {
-            self.restart_on_request().await
-        } else {
-            self.cluster
-                .ask_json(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
+        let refused = |why: &dyn Display| conflict_error(format!("{name} does not restart: {why}"));
+        if node == self.cluster.who.node {
+            return self
+                .restart_on_request()
                 .await
-                .map(drop)
-        };
-        result.map_err(|why| conflict_error(format!("{name} does not restart: {why}")))
+                .map_err(|error| refused(&error));
+        }
+        self.cluster
+            .ask_json(node, DiagnosisQuery::Restart, RESTART_REQUEST_TIMEOUT)
+            .await
+            .map(drop)
+            .map_err(|error| refused(&error))
     }
 
     /// Records the restart in the audit log, unless another machine is restarting.
@@ -252,20 +265,18 @@ impl Restarts {
     }
 
     /// Restarts this machine, unless its configuration would keep it from starting again.
-    pub async fn restart_on_request(&self) -> Result<(), String> {
+    pub async fn restart_on_request(&self) -> Result<(), ConfigCheckError> {
         self.check_configuration().await?;
         tracing::info!("this machine restarts on request");
         self.switch.send_replace(true);
         Ok(())
     }
 
-    pub(crate) async fn check_configuration(&self) -> Result<(), String> {
+    pub(crate) async fn check_configuration(&self) -> Result<(), ConfigCheckError> {
         match self.configuration.reload(Reload::Check).await {
             Ok(_) => Ok(()),
-            Err(NodeError::BadConfig(why)) => Err(format!(
-                "it would not start again with its configuration ({why})"
-            )),
-            Err(error) => Err(error.to_string()),
+            Err(NodeError::BadConfig(why)) => Err(ConfigCheckError::Invalid { why }),
+            Err(error) => Err(ConfigCheckError::Unchecked(error)),
         }
     }
 }

@@ -26,6 +26,7 @@ use crate::activity::Activities;
 use crate::alarms::Alarms;
 use crate::blackbox::last_minutes::LastMinutes;
 use crate::bundle::documents::Documents;
+use crate::bundle::error::{CollectError, PackError};
 use crate::bundle::fields::Fields;
 use crate::bundle::findings::Findings;
 use crate::bundle::manifest::{ALL_MACHINES, LOCAL_DISK, Origin, THIS_MACHINE};
@@ -56,6 +57,7 @@ use ringfort_runtime::{Runtime, worker};
 
 mod definitions;
 mod documents;
+pub(crate) mod error;
 mod fields;
 mod findings;
 pub mod history;
@@ -185,14 +187,14 @@ impl Bundle {
 struct CollectedPart {
     name: &'static str,
     source: &'static str,
-    result: Result<Value, String>,
+    result: Result<Value, CollectError>,
     took_ms: u64,
 }
 
-type Collector<'a> = BoxFuture<'a, Result<Value, String>>;
+type Collector<'a> = BoxFuture<'a, Result<Value, CollectError>>;
 
-fn to_document(document: impl Serialize) -> Result<Value, String> {
-    serde_json::to_value(document).map_err(|error| error.to_string())
+fn to_document(document: impl Serialize) -> Result<Value, CollectError> {
+    Ok(serde_json::to_value(document)?)
 }
 
 /// Runs one collector within [`PART_TIMEOUT`].
@@ -203,8 +205,7 @@ async fn collect_part(
 ) -> CollectedPart {
     let started = time::mono();
     let result = tokio::time::timeout(PART_TIMEOUT, collector).await;
-    let result = result
-        .unwrap_or_else(|_elapsed| Err(format!("no answer within {} s", PART_TIMEOUT.as_secs())));
+    let result = result.unwrap_or(Err(CollectError::Timeout));
     CollectedPart {
         name,
         source,
@@ -318,10 +319,7 @@ impl Bundles {
 
         let me = self.cluster.who.name.clone();
         let vendor = self.configuration.now().support.key.clone();
-        let packing = move || {
-            pack(parts, names, &secrets, options, &me, vendor.as_ref())
-                .map_err(NodeError::Unsuitable)
-        };
+        let packing = move || Ok(pack(parts, names, &secrets, options, &me, vendor.as_ref())?);
         let packed = worker::block("packing a bundle", packing).await?;
         let bundle = Arc::new(Bundle {
             maker: Some(caller.clone()),
@@ -387,15 +385,7 @@ impl Bundles {
             (
                 "outcomes",
                 ALL_MACHINES,
-                async {
-                    to_document(
-                        self.trends
-                            .view()
-                            .await
-                            .map_err(|error| error.to_string())?,
-                    )
-                }
-                .boxed(),
+                async { to_document(self.trends.view().await?) }.boxed(),
             ),
             (
                 "requests",
@@ -438,7 +428,7 @@ impl Bundles {
     }
 
     /// The internal state of each machine, or its last minutes if it is gone.
-    async fn collect_machines(&self) -> Result<Value, String> {
+    async fn collect_machines(&self) -> Result<Value, CollectError> {
         let members = self.membership.list();
         let lookups = members.iter().map(|member| async {
             let inside = self.last_minutes.inside(&member.id.to_string()).await;
@@ -451,7 +441,7 @@ impl Bundles {
     }
 
     /// Collects up to `max` complete crash reports.
-    async fn full_crash_reports(&self, max: usize) -> Result<Value, String> {
+    async fn full_crash_reports(&self, max: usize) -> Result<Value, CollectError> {
         let found = self.crash_reports.matching(&CrashQuery::default()).await;
         let reports = found
             .crashes
@@ -472,7 +462,7 @@ impl Bundles {
 
     /// Collects the requests, errors, latency and free disk space of each machine over the last
     /// days.
-    async fn collect_figures(self: &Arc<Self>) -> Result<Value, String> {
+    async fn collect_figures(self: &Arc<Self>) -> Result<Value, CollectError> {
         let ranges = [Range::Fine, Range::Day, Range::Week]
             .map(|range| self.activities.clone().collect_from_all(range));
         let ranges = join_all(ranges).await;
@@ -496,7 +486,7 @@ impl Bundles {
 
     /// Collects the end of the merged log of all machines. It reads whole pages, so it may return
     /// more than `max` lines.
-    async fn collect_log(&self, max: usize) -> Result<Value, String> {
+    async fn collect_log(&self, max: usize) -> Result<Value, CollectError> {
         let mut pages = Vec::new();
         let mut count = 0;
         let mut bytes = 0;
@@ -516,11 +506,7 @@ impl Bundles {
                 lines_max: 1000,
                 ..LogQuery::default()
             };
-            let page = self
-                .log_search
-                .page(&query)
-                .await
-                .map_err(|error| error.to_string())?;
+            let page = self.log_search.page(&query).await?;
             silent.extend(
                 page.silent
                     .into_iter()
@@ -585,12 +571,12 @@ fn chart_point(sample: &Sample) -> Value {
 
 /// Packs documents read from the files of one machine, for use when no node runs.
 pub(super) fn pack_files(
-    documents: Vec<(&'static str, Result<Value, String>)>,
+    documents: Vec<(&'static str, Result<Value, CollectError>)>,
     data: &Path,
     options: BundleOptions,
     machine_name: &str,
     vendor: Option<&AgeKey>,
-) -> Result<Bundle, String> {
+) -> Result<Bundle, PackError> {
     let parts = documents
         .into_iter()
         .map(|(name, result)| CollectedPart {
@@ -619,7 +605,7 @@ fn pack(
     options: BundleOptions,
     machine_name: &str,
     vendor: Option<&AgeKey>,
-) -> Result<Bundle, String> {
+) -> Result<Bundle, PackError> {
     let fields = Fields::declared();
     let now_ms = WallTime::now().as_millis();
 
@@ -630,7 +616,7 @@ fn pack(
             .result
             .as_ref()
             .err()
-            .map(|why| names.show(&fields::without_secrets(why)));
+            .map(|error| names.show(&fields::without_secrets(&error.to_string())));
         let origin = Origin {
             source: part.source,
             took_ms: part.took_ms,
@@ -663,14 +649,15 @@ fn pack(
             .iter()
             .find_map(|(view, bytes)| Some((&view.path, secrets.find(bytes)?)))
         {
-            return Err(format!(
-                "{path} would contain {what}, so no bundle was made; tell your vendor"
-            ));
+            return Err(PackError::Secret {
+                path: path.clone(),
+                what,
+            });
         }
 
         let listed: Vec<FileView> = files.iter().map(|(view, _)| view.clone()).collect();
         let manifest = json!({ "format": 1, "made": time::rfc3339(now_ms), "by": machine_name, "release": release::own(), "files": listed });
-        let manifest = serde_json::to_vec_pretty(&manifest).map_err(|error| error.to_string())?;
+        let manifest = serde_json::to_vec_pretty(&manifest)?;
         let non_empty = files.iter().filter(|(_, bytes)| !bytes.is_empty());
         let zip = zip_files(
             non_empty.map(|(view, bytes)| (view.path.as_str(), &bytes[..])),
@@ -736,7 +723,7 @@ fn zip_files<'f>(
     files: impl Iterator<Item = (&'f str, &'f [u8])>,
     manifest: &'f [u8],
     now_ms: u64,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, PackError> {
     let mut zip = ZipWriter::new(Cursor::new(Vec::new()));
     let options = SimpleFileOptions::default()
         .compression_method(CompressionMethod::Deflated)
@@ -744,13 +731,10 @@ fn zip_files<'f>(
     let options = options.last_modified_time(zip_date(now_ms).unwrap_or_default());
 
     for (path, bytes) in [("manifest.json", manifest)].into_iter().chain(files) {
-        zip.start_file(path, options)
-            .map_err(|error| error.to_string())?;
-        zip.write_all(bytes).map_err(|error| error.to_string())?;
+        zip.start_file(path, options)?;
+        zip.write_all(bytes)?;
     }
-    zip.finish()
-        .map(Cursor::into_inner)
-        .map_err(|error| error.to_string())
+    Ok(zip.finish()?.into_inner())
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_admin::access::session::sign_on::SignOn;
-use ringfort_features::site::line;
-use ringfort_net::call::Endpoint;
+use ringfort_features::site::line::{self, LineError};
+use ringfort_net::call::{Endpoint, RequestError};
 use ringfort_net::resolve;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::cluster::Cluster;
@@ -17,10 +17,30 @@ use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::hub::HubClient;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
 
 const SITE_PURPOSE: &str = "the second site";
+
+/// Why the test of the outgoing calls fails.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ProbeError {
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    SiteLine(#[from] LineError),
+    #[error("{server}: {source}")]
+    Request {
+        server: String,
+        source: RequestError,
+    },
+    #[error("{server}: the proxy or the server answers {status} to `HEAD /` in plain HTTP")]
+    Refused { server: String, status: u16 },
+    /// The error of each server that was not reached.
+    #[error("{}", Vec::from_iter(errors.iter().map(ToString::to_string)).join("; "))]
+    Unreached { errors: Vec<ProbeError> },
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Contact {
@@ -319,7 +339,7 @@ impl Contacts {
 
     /// Connects once to each server that `may_call` allows. Loopback addresses are skipped, because
     /// such a program may run on one machine only.
-    pub(crate) async fn test(&self, settings: &Settings) -> Result<String, String> {
+    pub(crate) async fn test(&self, settings: &Settings) -> Result<String, ProbeError> {
         if settings
             .config
             .iter()
@@ -343,12 +363,9 @@ impl Contacts {
         )
         .await;
 
-        let failures: Vec<_> = results
-            .iter()
-            .filter_map(|result| result.clone().err())
-            .collect();
-        if !failures.is_empty() {
-            return Err(failures.join("; "));
+        if results.iter().any(Result::is_err) {
+            let errors = results.into_iter().filter_map(Result::err).collect();
+            return Err(ProbeError::Unreached { errors });
         }
 
         let reached = results.into_iter().flatten().collect::<Vec<_>>().join(", ");
@@ -365,7 +382,7 @@ impl Contacts {
         settings: &Settings,
         contact: Contact,
         mut endpoint: Endpoint,
-    ) -> Result<String, String> {
+    ) -> Result<String, ProbeError> {
         let state = self.control.state();
         let stream = match state.site_link().and_then(|link| link.dial()) {
             Some(dial) if contact.purpose == SITE_PURPOSE => {
@@ -374,21 +391,16 @@ impl Contacts {
             Some(_) | None => settings.calls.connect(&mut endpoint).await?,
         };
 
-        let label = format!("{} ({})", contact.address, contact.route());
+        let server = format!("{} ({})", contact.address, contact.route());
         if endpoint.is_tls || endpoint.proxy.is_none() {
-            return Ok(label);
+            return Ok(server);
         }
 
         // Without TLS the connection has only reached the proxy. A request tests the server.
-        match endpoint
-            .head(stream)
-            .await
-            .map_err(|why| format!("{label}: {why}"))?
-        {
-            status @ (403 | 502..=504) => Err(format!(
-                "{label}: the proxy or the server answers {status} to `HEAD /` in plain HTTP"
-            )),
-            _ => Ok(label),
+        match endpoint.head(stream).await {
+            Ok(status @ (403 | 502..=504)) => Err(ProbeError::Refused { server, status }),
+            Ok(_) => Ok(server),
+            Err(source) => Err(ProbeError::Request { server, source }),
         }
     }
 }

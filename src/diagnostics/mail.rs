@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lettre::message::header::{ContentTransferEncoding, ContentType};
+use lettre::message::header::{ContentTransferEncoding, ContentType, ContentTypeErr};
 use lettre::message::{Attachment, Body, MultiPart, SinglePart};
 use parking_lot::Mutex;
 use ringfort_base::time::{self, WallTime};
@@ -23,7 +23,7 @@ use crate::crashes;
 use crate::mail::digests::Digests;
 use crate::mail::ledger::MailLedger;
 use crate::mail::outbox::Outbox;
-use crate::mail::relay::Relay;
+use crate::mail::relay::{Failure, Relay};
 use ringfort_observe::alarm::{Alarm, Key};
 use ringfort_observe::crash::Short;
 use ringfort_runtime::app_alarms::AppAlarms;
@@ -34,7 +34,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::settings::mail::{MailOptions, one_line};
+use ringfort_runtime::settings::mail::{MailError, MailOptions, one_line};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
@@ -44,6 +44,32 @@ pub mod outbox;
 mod queue;
 pub(crate) mod relay;
 mod vendor;
+
+/// Why a mail cannot be composed or sent at once.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SendError {
+    #[error("`mail_to` is not set")]
+    NoRecipients,
+    #[error("it cannot be encoded")]
+    Encoding,
+    #[error(transparent)]
+    ContentType(#[from] ContentTypeErr),
+    #[error(transparent)]
+    Compose(#[from] MailError),
+    /// The relay has refused the login, for this reason.
+    #[error("mail is paused: {why}")]
+    Paused { why: String },
+    #[error(transparent)]
+    Relay(#[from] Failure),
+    #[error("the mail to {to} was not taken: {source}")]
+    NotTaken { to: String, source: Failure },
+}
+
+impl From<SendError> for NodeError {
+    fn from(error: SendError) -> Self {
+        Self::Unsuitable(error.to_string())
+    }
+}
 
 /// One mail carries at most this many bytes of a file. After base64 encoding this is below the 10
 /// MB that most relays accept.
@@ -182,8 +208,12 @@ impl Mailer {
             let sender_options = options.clone();
             let bundle = Arc::clone(&bundle);
             let writing = move || {
-                bundle_mail_part(&sender_options, &bundle, part_bytes, number)
-                    .map_err(NodeError::Unsuitable)
+                Ok(bundle_mail_part(
+                    &sender_options,
+                    &bundle,
+                    part_bytes,
+                    number,
+                )?)
             };
             let files = self
                 .outbox
@@ -468,7 +498,7 @@ impl Mailer {
 
         let mail = options.text(subject, text + footer);
         self.outbox
-            .queue(options, mail.map_err(NodeError::Unsuitable)?)
+            .queue(options, mail.map_err(SendError::from)?)
             .await?;
         ledger.count_mail();
         Ok(true)
@@ -516,7 +546,7 @@ impl Mailer {
 
         let mail = options.text(&subject, text);
         self.outbox
-            .queue(options, mail.map_err(NodeError::Unsuitable)?)
+            .queue(options, mail.map_err(SendError::from)?)
             .await
             .map(drop)
     }
@@ -557,7 +587,7 @@ fn bundle_mail_part(
     bundle: &Bundle,
     part_bytes: usize,
     number: usize,
-) -> Result<Vec<u8>, String> {
+) -> Result<Vec<u8>, SendError> {
     let mut file = bundle.name();
 
     let count = bundle.bytes.len().div_ceil(part_bytes);
@@ -582,17 +612,14 @@ fn bundle_mail_part(
     let parts = MultiPart::mixed()
         .singlepart(SinglePart::plain(text))
         .singlepart(attachment(&file, part)?);
-    options.message(
-        &format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id),
-        parts,
-    )
+    let subject = format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id);
+    Ok(options.message(&subject, parts)?)
 }
 
-fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, String> {
+fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
     let body = Body::new_with_encoding(bytes, ContentTransferEncoding::Base64)
-        .map_err(|_bytes| "it cannot be encoded")?;
-    let binary =
-        ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
+        .map_err(|_bytes| SendError::Encoding)?;
+    let binary = ContentType::parse("application/octet-stream")?;
     Ok(Attachment::new(one_line(name)).body(body, binary))
 }
 

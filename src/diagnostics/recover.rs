@@ -78,12 +78,33 @@ pub struct Survey {
 #[derive(Debug)]
 pub enum RecoveryOutcome {
     /// There is nothing to recover, or another node should do it. Nothing was changed.
-    Refused(String),
+    Refused(Refusal),
     /// The survey shows what a recovery would cost. Nothing was changed.
     Surveyed(Survey),
     Recovered(Survey),
     /// An earlier attempt was interrupted before its last step, and this call completed it.
     Finished,
+}
+
+/// Why this node must not continue alone.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("machine {node} is no member of this cluster any more, so that it cannot go on for it")]
+    NotAMember { node: NodeId },
+    #[error("the cluster went on without this node: machine {peer} is of a later generation")]
+    LaterGeneration { peer: NodeId },
+    #[error("the cluster went on without this node: machine {peer} says: {why}")]
+    Removed { peer: NodeId, why: String },
+    #[error(
+        "the cluster may have gone on without this node: {why}; if that machine is the outdated one, stop it"
+    )]
+    UntrustedPeer { why: String },
+    #[error("machine {peer} can be reached and knows more than this one; recover there instead")]
+    PeerAhead { peer: NodeId },
+    #[error(
+        "a majority of the voters is there, this node included: nothing is lost; start this node"
+    )]
+    HasMajority,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -184,35 +205,26 @@ fn find_lost_voters(
     may_vote: bool,
     survivor: &SurvivorState,
     responses: &BTreeMap<NodeId, PeerResponse>,
-) -> Result<BTreeSet<NodeId>, String> {
+) -> Result<BTreeSet<NodeId>, Refusal> {
     let members = &survivor.members;
     if survivor.state.member(me).is_none() {
-        return Err(format!(
-            "machine {me} is no member of this cluster any more, so that it cannot go on for it"
-        ));
+        return Err(Refusal::NotAMember { node: me });
     }
 
-    for (node, response) in responses {
+    for (&peer, response) in responses {
         match response {
-            PeerResponse::Later => {
-                return Err(format!(
-                    "the cluster went on without this node: machine {node} is of a later generation"
-                ));
-            }
+            PeerResponse::Later => return Err(Refusal::LaterGeneration { peer }),
             PeerResponse::Removed(why) => {
-                return Err(format!(
-                    "the cluster went on without this node: machine {node} says: {why}"
-                ));
+                return Err(Refusal::Removed {
+                    peer,
+                    why: why.clone(),
+                });
             }
             PeerResponse::Untrusted(why) => {
-                return Err(format!(
-                    "the cluster may have gone on without this node: {why}; if that machine is the outdated one, stop it"
-                ));
+                return Err(Refusal::UntrustedPeer { why: why.clone() });
             }
             PeerResponse::Up(last) | PeerResponse::NotVoting(last) if *last > survivor.last => {
-                return Err(format!(
-                    "machine {node} can be reached and knows more than this one; recover there instead"
-                ));
+                return Err(Refusal::PeerAhead { peer });
             }
             PeerResponse::Up(_)
             | PeerResponse::NotVoting(_)
@@ -235,8 +247,7 @@ fn find_lost_voters(
         }
     };
     if !has_fork && (members.is_majority(votes) || members.is_majority(|node| node == me.0)) {
-        let reason = "a majority of the voters is there, this node included: nothing is lost; start this node";
-        return Err(reason.to_owned());
+        return Err(Refusal::HasMajority);
     }
 
     Ok(members

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -206,7 +206,7 @@ impl SnmpAgent {
                         .run_session(master, &mut reported)
                         .await
                         .err()
-                        .map(|error| describe_error(master, &error));
+                        .map(|source| MasterError::new(master, source).to_string());
                     let previous = std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
                     if previous != why {
                         tracing::warn!(why, "snmpd is not reached");
@@ -357,15 +357,32 @@ async fn open_session(master: &Path) -> io::Result<(UnixStream, u32)> {
     Ok((stream, session))
 }
 
-pub(crate) async fn test_master(master: &Path) -> Result<String, String> {
+pub(crate) async fn test_master(master: &Path) -> Result<String, MasterError> {
     open_session(master)
         .await
         .map(|_| "snmpd answers".to_owned())
-        .map_err(|error| describe_error(master, &error))
+        .map_err(|source| MasterError::new(master, source))
 }
 
-/// Describes a failed connection, with advice if the cause is a common one.
-fn describe_error(master: &Path, error: &io::Error) -> String {
+/// A session with `snmpd` failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {source}{}", socket.display(), advice_for(source))]
+pub(crate) struct MasterError {
+    socket: PathBuf,
+    source: io::Error,
+}
+
+impl MasterError {
+    fn new(socket: &Path, source: io::Error) -> Self {
+        Self {
+            socket: socket.to_owned(),
+            source,
+        }
+    }
+}
+
+/// Empty unless the cause is a common one.
+fn advice_for(error: &io::Error) -> &'static str {
     let advice = [
         (
             io::ErrorKind::PermissionDenied,
@@ -377,11 +394,10 @@ fn describe_error(master: &Path, error: &io::Error) -> String {
         ),
         (io::ErrorKind::ConnectionRefused, "; start snmpd"),
     ];
-    let advice = advice
+    advice
         .into_iter()
         .find(|(kind, _)| *kind == error.kind())
-        .map_or("", |(_, advice)| advice);
-    format!("{}: {error}{advice}", master.display())
+        .map_or("", |(_, advice)| advice)
 }
 
 /// Encodes the trap for an alarm. `row` is the alarm's row in the table of alarms.

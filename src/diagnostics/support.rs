@@ -65,7 +65,7 @@ impl Mailer {
         let upload = move || {
             vendor
                 .upload(&bundle.name(), &bundle.bytes)
-                .map_err(NodeError::Unsuitable)
+                .map_err(|error| NodeError::Unsuitable(error.to_string()))
         };
         worker::block("sending a bundle", upload).await?;
         self.bundles

@@ -2,7 +2,7 @@
 //! queue, so no request waits for the server. Every machine sends every entry, which needs no
 //! coordination and survives any loss of machines.
 
-mod transport;
+pub(crate) mod transport;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -29,7 +29,9 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
-use transport::{CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, ServerTiming, WARNING};
+use transport::{
+    CRITICAL, Connection, DAEMON, LOG_AUDIT, NOTICE, ServerTiming, SyslogError, WARNING,
+};
 
 const TICK: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_secs(4);
@@ -105,9 +107,12 @@ fn resume_after(audit: &Log, sent: Anchor) -> u64 {
 }
 
 /// Sends a test message, and waits until the server has read it.
-pub(crate) async fn test_server(server: &SyslogServer, machine: &str) -> Result<String, String> {
+pub(crate) async fn test_server(
+    server: &SyslogServer,
+    machine: &str,
+) -> Result<String, SyslogError> {
     let text = json!({ "text": "This is a test of the syslog settings." });
-    let failed = |error| format!("{}: {error}", server.url);
+    let failed = |source| SyslogError::send(server, source);
 
     let mut timing = ServerTiming::WITH_KEEPALIVES;
     let mut connection = Connection::open(server, machine, &mut timing).await?;
@@ -246,14 +251,15 @@ impl Syslog {
                 return;
             }
 
+            let failure = result.err().map(|error| error.to_string());
             let was_failing =
-                std::mem::replace(&mut *self.failure.lock(), result.clone().err()).is_some();
-            match result {
-                Err(error) if !was_failing => {
-                    tracing::warn!(error, "syslog messages wait for their server")
+                std::mem::replace(&mut *self.failure.lock(), failure.clone()).is_some();
+            match failure {
+                Some(error) if !was_failing => {
+                    tracing::warn!(error, "syslog messages wait for their server");
                 }
-                Err(_) => sleep(RETRY_AFTER).await,
-                Ok(_) => {}
+                Some(_) => sleep(RETRY_AFTER).await,
+                None => {}
             }
             tick::next(TICK).await;
         }
@@ -271,14 +277,14 @@ impl Syslog {
         timing: &mut ServerTiming,
         confirmed: Cursor,
         is_last: &mut bool,
-    ) -> Result<Cursor, String> {
+    ) -> Result<Cursor, SyslogError> {
         if Cursor::at_heads(&self.control.state()) == confirmed
             && self.pending_alarms.lock().is_empty()
         {
             return Ok(confirmed);
         }
 
-        let failed = |error| format!("{}: {error}", server.url);
+        let failed = |source| SyslogError::send(server, source);
         let mut connection = Connection::open(server, &self.machine, timing).await?;
         let mut entries_left = if self.failure.lock().is_some() {
             RETRY_ENTRIES

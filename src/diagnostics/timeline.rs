@@ -139,15 +139,19 @@ pub struct TimelineView {
     pub unanswered: BTreeMap<NodeId, String>,
 }
 
+/// A text is in none of the forms in which users may type a time.
+#[derive(Debug, thiserror::Error)]
+#[error("not {FORMS_OR_AGO}")]
+pub struct InvalidTime;
+
 impl Filter {
     /// Reads a time as users type it, or a time ago such as `2h`.
-    pub fn period(text: &str) -> Result<Period, String> {
-        Period::parse_or_ago(text, WallTime::now().as_millis())
-            .ok_or_else(|| format!("not {FORMS_OR_AGO}"))
+    pub fn period(text: &str) -> Result<Period, InvalidTime> {
+        Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or(InvalidTime)
     }
 
     /// Parses a time as [`Self::period`] does, and returns the first millisecond of that period.
-    pub fn instant(text: &str) -> Result<u64, String> {
+    pub fn instant(text: &str) -> Result<u64, InvalidTime> {
         Self::period(text).map(|period| period.first_ms)
     }
 

@@ -1,19 +1,26 @@
 //! Tests a group of settings on every machine, with the values that are in force on that machine.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
-use crate::contacts::Contacts;
+use crate::contacts::{Contacts, ProbeError};
+use crate::mail::SendError;
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
-use crate::{snmp, syslog};
-use ringfort_admin::access::session::sign_on::SignOn;
+use crate::snmp::{self, MasterError};
+use crate::syslog;
+use crate::syslog::transport::SyslogError;
+use ringfort_admin::access::session::sign_on::{SignOn, SignOnTestError};
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
+use ringfort_backup::s3::trial::S3TestError;
+use ringfort_backup::view::DirectoryTestError;
 use ringfort_base::sort;
 use ringfort_config::shared;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -25,8 +32,11 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::hub::HubError;
+use ringfort_runtime::settings::calls::Isolated;
 use ringfort_runtime::settings::{Configuration, Reload, Settings};
 use ringfort_runtime::vendor::Vendor;
+use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::{Runtime, worker};
 
 /// The timeout of one machine's test. It is short because a person is waiting.
@@ -40,6 +50,58 @@ pub struct Trial {
     pub ok: bool,
     /// What worked, or why the test failed.
     pub text: String,
+}
+
+/// Why the test of a group of settings fails.
+#[derive(Debug, thiserror::Error)]
+enum TrialError {
+    #[error("no result within {} s", TEST_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("`{key}` is not set")]
+    NotSet { key: &'static str },
+    #[error("`{key}` needs a relay, and `mail_server` is not set")]
+    NoRelay { key: &'static str },
+    #[error("neither `support_url` nor `support_mail` is set")]
+    NoSupportAddress,
+    #[error("automatic backups are off; `backup_dir` turns them on")]
+    BackupsOff,
+    #[error("it serves no HTTPS; set `listen` to https://0.0.0.0:7480")]
+    NoHttps,
+    #[error("its certificate lacks {name}")]
+    NameNotCovered { name: String },
+    #[error("`mail_alarms` names `{name}`, which is no alarm of the app")]
+    UnknownAlarm { name: String },
+    #[error("`import_dir` cannot be read: {0}")]
+    ImportDir(#[source] io::Error),
+    #[error("{reason}")]
+    WebUrls { reason: &'static str },
+    /// The listener for the app's pages cannot bind its port.
+    #[error("{problem}")]
+    WebPort { problem: String },
+    #[error(transparent)]
+    WebListenerGone(#[from] watch::error::RecvError),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    Isolated(#[from] Isolated),
+    #[error(transparent)]
+    S3(#[from] S3TestError),
+    #[error(transparent)]
+    BackupDir(#[from] DirectoryTestError),
+    #[error(transparent)]
+    Mail(#[from] SendError),
+    #[error(transparent)]
+    Hub(#[from] HubError),
+    #[error(transparent)]
+    Vendor(#[from] VendorError),
+    #[error(transparent)]
+    Snmp(#[from] MasterError),
+    #[error(transparent)]
+    Syslog(#[from] SyslogError),
+    #[error(transparent)]
+    SignOn(#[from] SignOnTestError),
+    #[error(transparent)]
+    Calls(#[from] ProbeError),
 }
 
 /// Runs the tests of settings.
@@ -127,23 +189,22 @@ impl Trials {
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine(|_| {});
 
-        let on_timeout = |_| Err(format!("no result within {} s", TEST_TIMEOUT.as_secs()));
         let result = tokio::time::timeout(
             TEST_TIMEOUT,
             Box::pin(self.test_group(&self.configuration.now(), group)),
         )
         .await
-        .unwrap_or_else(on_timeout);
+        .unwrap_or(Err(TrialError::Timeout));
 
         Trial {
             machine: self.cluster.who.name.clone(),
             ok: result.is_ok(),
-            text: result.unwrap_or_else(|why| why),
+            text: result.unwrap_or_else(|error| error.to_string()),
         }
     }
 
     /// Checks that this machine's certificate covers all names of the cluster.
-    async fn test_cluster_names(&self) -> Result<String, String> {
+    async fn test_cluster_names(&self) -> Result<String, TrialError> {
         // The names may have changed a moment ago.
         if self
             .configuration
@@ -152,17 +213,11 @@ impl Trials {
             .as_ref()
             .is_some_and(|it| it.is_own())
         {
-            self.configuration
-                .reload(Reload::Certificate)
-                .await
-                .map_err(|error| error.to_string())?;
+            self.configuration.reload(Reload::Certificate).await?;
         }
 
         let settings = self.configuration.now();
-        let certificate = settings
-            .certificate
-            .as_ref()
-            .ok_or("it serves no HTTPS; set `listen` to https://0.0.0.0:7480")?;
+        let certificate = settings.certificate.as_ref().ok_or(TrialError::NoHttps)?;
         let covers =
             |entry: &str, name: &str| match (name.parse::<IpAddr>(), entry.strip_prefix("*.")) {
                 (Ok(address), _) => entry.parse() == Ok(address),
@@ -177,7 +232,7 @@ impl Trials {
             .iter()
             .find(|name| !certificate.names.iter().any(|entry| covers(entry, name)))
         {
-            Some(name) => Err(format!("its certificate lacks {name}")),
+            Some(name) => Err(TrialError::NameNotCovered { name: name.clone() }),
             None => Ok(format!(
                 "its certificate has {}",
                 settings.cluster_names.join(", ")
@@ -186,8 +241,11 @@ impl Trials {
     }
 
     /// Checks that this machine listens on the port for the app's pages.
-    async fn test_web(&self, settings: &Settings) -> Result<String, String> {
-        settings.web.check_urls()?;
+    async fn test_web(&self, settings: &Settings) -> Result<String, TrialError> {
+        settings
+            .web
+            .check_urls()
+            .map_err(|reason| TrialError::WebUrls { reason })?;
 
         // The port may have changed a moment ago.
         let mut listeners = self.addresses.web.subscribe();
@@ -195,16 +253,18 @@ impl Trials {
             .wait_for(|it| it.port == settings.web.port)
             .await
             .map(|it| it.problem.clone());
-        if let Some(problem) = bind_problem.map_err(|error| error.to_string())? {
-            return Err(problem);
+        if let Some(problem) = bind_problem? {
+            return Err(TrialError::WebPort { problem });
         }
         Ok(format!(
             "it listens for the app's pages at {}",
-            self.addresses.web_url().ok_or("`web_port` is not set")?
+            self.addresses
+                .web_url()
+                .ok_or_else(|| not_set("web_port"))?
         ))
     }
 
-    async fn test_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
+    async fn test_group(&self, settings: &Settings, group: &str) -> Result<String, TrialError> {
         let contacts_server = [
             "s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls",
         ]
@@ -214,16 +274,13 @@ impl Trials {
         }
 
         match group {
-            "s3" => self.s3_backups.test().await,
+            "s3" => Ok(self.s3_backups.test().await?),
             "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => {
-                self.s3_backups.test().await
+                Ok(self.s3_backups.test().await?)
             }
             "backups" => {
-                let backups = settings
-                    .backups
-                    .clone()
-                    .ok_or("automatic backups are off; `backup_dir` turns them on")?;
-                self.backups.test_directory(backups).await
+                let backups = settings.backups.clone().ok_or(TrialError::BackupsOff)?;
+                Ok(self.backups.test_directory(backups).await?)
             }
             "mail" => self.test_mail(settings).await,
             "support" => test_support(settings).await,
@@ -244,17 +301,17 @@ impl Trials {
                     .snmp
                     .as_ref()
                     .ok_or_else(|| not_set("snmp_master"))?;
-                snmp::test_master(master).await
+                Ok(snmp::test_master(master).await?)
             }
             "syslog" => {
                 let server = settings
                     .syslog
                     .as_ref()
                     .ok_or_else(|| not_set("syslog_url"))?;
-                syslog::test_server(server, &self.cluster.who.name).await
+                Ok(syslog::test_server(server, &self.cluster.who.name).await?)
             }
-            "oidc" => self.sign_on.test().await,
-            "calls" => self.contacts.test(settings).await,
+            "oidc" => Ok(self.sign_on.test().await?),
+            "calls" => Ok(self.contacts.test(settings).await?),
             "address" if settings.cluster_names.is_empty() => Err(not_set("cluster_names")),
             "address" => self.test_cluster_names().await,
             "web" => self.test_web(settings).await,
@@ -266,7 +323,7 @@ impl Trials {
         }
     }
 
-    async fn test_mail(&self, settings: &Settings) -> Result<String, String> {
+    async fn test_mail(&self, settings: &Settings) -> Result<String, TrialError> {
         let mail = settings
             .mail
             .as_ref()
@@ -277,16 +334,16 @@ impl Trials {
             .iter()
             .filter_map(|item| Some(item.split_once('=')?.0.trim()));
         if let Some(name) = alarms.find(|name| *name != "*" && self.app_alarms.is_unknown(name)) {
-            return Err(format!(
-                "`mail_alarms` names `{name}`, which is no alarm of the app"
-            ));
+            return Err(TrialError::UnknownAlarm {
+                name: name.to_owned(),
+            });
         }
-        self.outbox.test(mail, &self.cluster.who.name).await
+        Ok(self.outbox.test(mail, &self.cluster.who.name).await?)
     }
 }
 
 /// Checks that `import_dir` can be read, and describes what jobs may call and import.
-async fn test_job_access(settings: &Settings) -> Result<String, String> {
+async fn test_job_access(settings: &Settings) -> Result<String, TrialError> {
     let dir = settings.import_dir.clone();
     let read = move || {
         Ok(dir
@@ -294,9 +351,8 @@ async fn test_job_access(settings: &Settings) -> Result<String, String> {
             .transpose())
     };
     let dir = worker::block("trying a setting", read)
-        .await
-        .map_err(|error| error.to_string())?;
-    let dir = dir.map_err(|error| format!("`import_dir` cannot be read: {error}"))?;
+        .await?
+        .map_err(TrialError::ImportDir)?;
 
     let files = dir.map_or_else(
         || "no files".to_owned(),
@@ -312,8 +368,8 @@ async fn test_job_access(settings: &Settings) -> Result<String, String> {
     ))
 }
 
-fn not_set(key: &str) -> String {
-    format!("`{key}` is not set")
+fn not_set(key: &'static str) -> TrialError {
+    TrialError::NotSet { key }
 }
 
 fn format_list(items: &[String]) -> String {
@@ -326,27 +382,31 @@ fn format_list(items: &[String]) -> String {
 
 /// Tests the address for bundles. It sends no bundle or mail, because a vendor should not get one
 /// from each machine of each site.
-async fn test_support(settings: &Settings) -> Result<String, String> {
+async fn test_support(settings: &Settings) -> Result<String, TrialError> {
     if let Some(vendor) = settings.support.upload.clone() {
         return probe_vendor(vendor, Vendor::probe_upload_url).await;
     }
     let to = settings.support.mail.clone();
     if to.is_empty() {
-        return Err("neither `support_url` nor `support_mail` is set".to_owned());
+        return Err(TrialError::NoSupportAddress);
     }
     test_recipients(settings, "support_mail", to).await
 }
 
-async fn test_hub(settings: &Settings) -> Result<String, String> {
+async fn test_hub(settings: &Settings) -> Result<String, TrialError> {
     if let Some(client) = settings.hub.client.clone() {
-        return worker::block("trying a setting", move || Ok(client.probe()))
-            .await
-            .map_err(|error| error.to_string())?;
+        return Ok(worker::block("trying a setting", move || Ok(client.probe())).await??);
     }
     test_recipients(
         settings,
         "hub_url",
-        vec![settings.hub.mail_to.clone().ok_or("`hub_url` is not set")?],
+        vec![
+            settings
+                .hub
+                .mail_to
+                .clone()
+                .ok_or_else(|| not_set("hub_url"))?,
+        ],
     )
     .await
 }
@@ -354,13 +414,10 @@ async fn test_hub(settings: &Settings) -> Result<String, String> {
 /// Checks that the relay accepts the recipients `to`, which come from the setting `key`.
 async fn test_recipients(
     settings: &Settings,
-    key: &str,
+    key: &'static str,
     to: Vec<String>,
-) -> Result<String, String> {
-    let mail = settings
-        .mail
-        .as_ref()
-        .ok_or_else(|| format!("`{key}` needs a relay, and `mail_server` is not set"))?;
+) -> Result<String, TrialError> {
+    let mail = settings.mail.as_ref().ok_or(TrialError::NoRelay { key })?;
 
     let accepted = format!(
         "the relay accepts mail for {}; none was sent",
@@ -368,15 +425,13 @@ async fn test_recipients(
     );
     Relay::with_session(mail, TEST_TIMEOUT, move |relay| relay.try_recipients(&to))
         .await
-        .map_err(|failure| failure.why)?;
+        .map_err(SendError::Relay)?;
     Ok(accepted)
 }
 
 async fn probe_vendor(
     vendor: Vendor,
-    probe: fn(&Vendor) -> Result<String, String>,
-) -> Result<String, String> {
-    worker::block("trying a setting", move || Ok(probe(&vendor)))
-        .await
-        .map_err(|error| error.to_string())?
+    probe: fn(&Vendor) -> Result<String, VendorError>,
+) -> Result<String, TrialError> {
+    Ok(worker::block("trying a setting", move || Ok(probe(&vendor))).await??)
 }

@@ -279,8 +279,11 @@ pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, 
     })
 }
 
+#[derive(Debug, thiserror::Error)]
 enum InvalidFile {
+    #[error("the certificate file {0}")]
     Certificate(String),
+    #[error("the key file {0}")]
     Key(String),
 }
 

@@ -13,6 +13,7 @@ use ringfort_base::{codec, rng, time};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::queries::QueryError;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
@@ -23,6 +24,15 @@ const RESULTS_MAX: usize = 64;
 /// The timeout for fetching a result from another node. It is longer than that of other requests
 /// that are served from memory, because a late response loses the page.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a result cannot be fetched from the node that has it.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
 
 pub struct FormResults {
     cluster: Arc<Cluster>,
@@ -70,7 +80,7 @@ impl FormResults {
 
     /// Removes a result from the node that has it. `None` if it has been taken, has expired or is
     /// another user's.
-    pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, String> {
+    pub async fn take(&self, user: &str, id: &str) -> Result<Option<String>, FetchError> {
         let Some(holder) = id
             .split('-')
             .next()
@@ -95,7 +105,7 @@ impl FormResults {
             .cluster
             .ask_json(holder, request, FETCH_TIMEOUT)
             .await?;
-        serde_json::from_slice(&json.0).map_err(|error| error.to_string())
+        Ok(serde_json::from_slice(&json.0)?)
     }
 
     pub fn take_local(&self, user: &str, id: &str) -> Option<String> {

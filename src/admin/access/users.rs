@@ -245,9 +245,9 @@ impl Access {
             )));
         }
 
-        password::check(name, password.reveal()).map_err(|reason| NodeError::OutOfRange {
+        password::check(name, password.reveal()).map_err(|error| NodeError::OutOfRange {
             field: "password",
-            reason,
+            reason: error.to_string(),
         })?;
         self.hasher.hash(password).await
     }

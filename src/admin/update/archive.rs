@@ -23,6 +23,46 @@ const TAR_NAME_FIELD_BYTES: usize = 100;
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 const NOT_A_RELEASE_MESSAGE: &str = "this file is no release of Ringfort";
 
+/// Why a release file is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum ReleaseError {
+    #[error(
+        "this machine trusts no key for releases; name the vendor's public key in `update_keys`"
+    )]
+    NoTrustedKey,
+    #[error("the file cannot be read: {0}")]
+    Unreadable(#[source] io::Error),
+    #[error(
+        "this file was unpacked on its way, which took its signature: some browsers do that; download it again \
+         with \"Save link as\", or with another browser"
+    )]
+    Decompressed,
+    #[error("{NOT_A_RELEASE_MESSAGE}")]
+    NotARelease,
+    /// The file has another well-known format.
+    #[error("{NOT_A_RELEASE_MESSAGE}: {advice}")]
+    OtherFormat { advice: String },
+    #[error("this file is not whole: its end is missing; download or copy it again")]
+    Truncated,
+    #[error("this file is damaged; download or copy it again")]
+    Damaged(#[source] io::Error),
+    #[error("{name} is for another kind of machine; here the name ends in {TARGET}")]
+    OtherTarget { name: String },
+    #[error("release {release} is not taken: its signature is of no key that this machine trusts")]
+    Untrusted { release: String },
+    #[error(
+        "release {release} is not taken: it is not signed, or it was unpacked and packed again, which removes \
+         the signature; use the vendor's own file"
+    )]
+    Unsigned { release: String },
+    #[error("release {release} is not taken: {source}")]
+    Unverifiable { release: String, source: io::Error },
+    #[error("the release could not be unpacked: {0}")]
+    Unpack(#[source] io::Error),
+    #[error("the file is release {release}, but it was offered as {expected}")]
+    NotAsOffered { release: String, expected: String },
+}
+
 /// Removes gzip layers that were added in transit. The innermost layer stays, because it carries
 /// the signature. Returns only disk errors; [`unpack`] reports a bad file.
 pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
@@ -44,81 +84,77 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
 
 /// Renames `upload` to `ringfort-RELEASE-TARGET.tar.gz` in `directory`, verifies its signature, and
 /// extracts the executable beside it. Returns the release's version.
-pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
+pub fn unpack(
+    directory: &Path,
+    upload: &Path,
+    keys: &[VerifyingKey],
+) -> Result<String, ReleaseError> {
     if keys.is_empty() {
-        return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
+        return Err(ReleaseError::NoTrustedKey);
     }
 
     let name = read_top_directory_name(upload)?;
     let release = parse_release_version(&name)?;
-    let failed = |error: io::Error| format!("the release could not be unpacked: {error}");
     let file_name = format!("{name}.tar.gz");
     let path = directory.join(&file_name);
-    fs::rename(upload, &path).map_err(failed)?;
-    check_signature(&path, &file_name, keys)
-        .map_err(|why| format!("release {release} is not taken: {why}"))?;
+    fs::rename(upload, &path).map_err(ReleaseError::Unpack)?;
+    check_signature(&path, &file_name, keys, &release)?;
 
     let extracted =
         Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
-    extracted.map_err(|error| format!("the release could not be unpacked: {error}"))?;
+    extracted.map_err(|error| ReleaseError::Unpack(io::Error::other(error)))?;
 
     let program = directory.join("ringfort");
-    fs::rename(directory.join(&name).join("ringfort"), &program).map_err(failed)?;
-    fs::remove_dir(directory.join(&name)).map_err(failed)?;
-    fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(failed)?;
+    fs::rename(directory.join(&name).join("ringfort"), &program).map_err(ReleaseError::Unpack)?;
+    fs::remove_dir(directory.join(&name)).map_err(ReleaseError::Unpack)?;
+    fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(ReleaseError::Unpack)?;
 
     for path in [&path, &program, &directory.to_owned()] {
         File::open(path)
             .and_then(|file| file.sync_all())
-            .map_err(failed)?;
+            .map_err(ReleaseError::Unpack)?;
     }
     Ok(release)
 }
 
-fn check_signature(path: &Path, file_name: &str, keys: &[VerifyingKey]) -> Result<(), String> {
+fn check_signature(
+    path: &Path,
+    file_name: &str,
+    keys: &[VerifyingKey],
+    release: &str,
+) -> Result<(), ReleaseError> {
+    let release = release.to_owned();
     match File::open(path).and_then(|file| signature::verify(file, keys, file_name.as_bytes())) {
         Ok(SignatureStatus::Trusted) => Ok(()),
-        Ok(SignatureStatus::Untrusted) => {
-            Err("its signature is of no key that this machine trusts".to_owned())
-        }
-        Ok(SignatureStatus::Missing) => Err(
-            "it is not signed, or it was unpacked and packed again, which removes the \
-            signature; use the vendor's own file"
-                .to_owned(),
-        ),
-        Err(error) => Err(error.to_string()),
+        Ok(SignatureStatus::Untrusted) => Err(ReleaseError::Untrusted { release }),
+        Ok(SignatureStatus::Missing) => Err(ReleaseError::Unsigned { release }),
+        Err(source) => Err(ReleaseError::Unverifiable { release, source }),
     }
 }
 
 /// The name of the directory of the archive's first entry. Reads the whole archive to check that it
 /// is intact.
-fn read_top_directory_name(path: &Path) -> Result<String, String> {
-    let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
-    let mut file = File::open(path).map_err(unreadable)?;
-    let head = compressed::head(&file).map_err(unreadable)?;
+fn read_top_directory_name(path: &Path) -> Result<String, ReleaseError> {
+    let mut file = File::open(path).map_err(ReleaseError::Unreadable)?;
+    let head = compressed::head(&file).map_err(ReleaseError::Unreadable)?;
     if !head.starts_with(GZIP_MAGIC) {
         return Err(if compressed::is_tar(&head) {
-            "this file was unpacked on its way, which took its signature: some browsers do that; download it again \
-             with \"Save link as\", or with another browser"
-                .to_owned()
+            ReleaseError::Decompressed
+        } else if let Some(advice) = compressed::advice(&head) {
+            ReleaseError::OtherFormat { advice }
         } else {
-            compressed::advice(&head).map_or_else(
-                || NOT_A_RELEASE_MESSAGE.to_owned(),
-                |advice| format!("{NOT_A_RELEASE_MESSAGE}: {advice}"),
-            )
+            ReleaseError::NotARelease
         });
     }
 
-    file.rewind().map_err(unreadable)?;
+    file.rewind().map_err(ReleaseError::Unreadable)?;
     let mut unpacked = GzDecoder::new(file);
     let damaged = |error: io::Error| {
-        let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
-        let what = if is_truncated {
-            "this file is not whole: its end is missing"
+        if error.kind() == io::ErrorKind::UnexpectedEof {
+            ReleaseError::Truncated
         } else {
-            "this file is damaged"
-        };
-        format!("{what}; download or copy it again")
+            ReleaseError::Damaged(error)
+        }
     };
     let mut head = [0; TAR_NAME_FIELD_BYTES];
     unpacked.read_exact(&mut head).map_err(damaged)?;
@@ -138,26 +174,26 @@ fn read_top_directory_name(path: &Path) -> Result<String, String> {
     if is_release_name && rest < UNPACKED_BYTES_MAX {
         Ok(name.to_owned())
     } else {
-        Err(NOT_A_RELEASE_MESSAGE.to_owned())
+        Err(ReleaseError::NotARelease)
     }
 }
 
 /// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this
 /// build.
-fn parse_release_version(name: &str) -> Result<String, String> {
+fn parse_release_version(name: &str) -> Result<String, ReleaseError> {
     let rest = name.trim_start_matches("ringfort-");
     let Some(release) = rest
         .strip_suffix(TARGET)
         .and_then(|rest| rest.strip_suffix('-'))
     else {
-        return Err(format!(
-            "{name} is for another kind of machine; here the name ends in {TARGET}"
-        ));
+        return Err(ReleaseError::OtherTarget {
+            name: name.to_owned(),
+        });
     };
     if release::is_one(release) {
         Ok(release.to_owned())
     } else {
-        Err(NOT_A_RELEASE_MESSAGE.to_owned())
+        Err(ReleaseError::NotARelease)
     }
 }
 

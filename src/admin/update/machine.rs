@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -247,9 +247,12 @@ impl Updates {
                     .await?
                 };
 
-                let progress = match self.preflight(&rollout.release, &launcher).await {
+                let release = &rollout.release;
+                let progress = match self.preflight(release, &launcher).await {
                     Ok(()) => Progress::Ready,
-                    Err(reason) => Progress::Failed { reason },
+                    Err(error) => Progress::Failed {
+                        reason: format!("release {release} does not run on this machine: {error}"),
+                    },
                 };
                 self.report(rollout, progress).await?;
             }
@@ -443,10 +446,11 @@ impl Updates {
                 CopyResult::Whole => {
                     return match self.unpack(None, None).await? {
                         Ok(_release) => Ok(true),
-                        Err(reason) => self
-                            .report(rollout, Progress::Failed { reason })
-                            .await
-                            .map(|()| true),
+                        Err(error) => {
+                            let reason = error.to_string();
+                            self.report(rollout, Progress::Failed { reason }).await?;
+                            Ok(true)
+                        }
                     };
                 }
                 CopyResult::NoResponse => may_come_later = true,
@@ -540,7 +544,7 @@ impl Updates {
     }
 
     /// Has the new program check this machine's configuration and files before anything stops.
-    async fn preflight(&self, release: &str, launcher: &str) -> Result<(), String> {
+    async fn preflight(&self, release: &str, launcher: &str) -> Result<(), PreflightError> {
         let program = slots::program(self.disk.dir(), release);
         if release == launcher || !program.exists() {
             // The launcher's own release has already run here. It starts even if a refused upload
@@ -561,10 +565,7 @@ impl Updates {
             .kill_on_drop(true);
 
         let result = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
-        let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
-        let result = result
-            .map_err(|_late| failed("it does not answer"))?
-            .map_err(|error| failed(&describe_spawn_error(&error)))?;
+        let result = result.map_err(|_late| PreflightError::Timeout)??;
         if result.status.success() {
             return Ok(());
         }
@@ -574,22 +575,40 @@ impl Updates {
         let last = last
             .get(..last.floor_char_boundary(REASON_BYTES_MAX))
             .unwrap_or(last);
-        Err(failed(&if last.is_empty() {
-            result.status.to_string()
+        Err(if last.is_empty() {
+            PreflightError::Exited {
+                status: result.status,
+            }
         } else {
-            last.to_owned()
-        }))
+            PreflightError::Refused {
+                last_line: last.to_owned(),
+            }
+        })
     }
 }
 
-fn describe_spawn_error(error: &std::io::Error) -> String {
-    if error.kind() != std::io::ErrorKind::PermissionDenied {
-        return error.to_string();
+#[derive(Debug, thiserror::Error)]
+enum PreflightError {
+    #[error("it does not answer")]
+    Timeout,
+    #[error("{source}{}", spawn_advice(source))]
+    Spawn {
+        #[from]
+        source: io::Error,
+    },
+    /// The program has failed without writing a reason to standard error.
+    #[error("{status}")]
+    Exited { status: ExitStatus },
+    #[error("{last_line}")]
+    Refused { last_line: String },
+}
+
+fn spawn_advice(error: &io::Error) -> &'static str {
+    if error.kind() != io::ErrorKind::PermissionDenied {
+        return "";
     }
-    format!(
-        "{error}; releases run from the data directory, so mount it without `noexec`, or install this release by hand with \
-         `ringfort install`"
-    )
+    "; releases run from the data directory, so mount it without `noexec`, or install this release by hand with \
+     `ringfort install`"
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::queries::answer;
+use ringfort_runtime::cluster::queries::{QueryError, answer};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
@@ -35,7 +35,17 @@ const BUFFERED_CHUNKS_MAX: usize = 16;
 #[derive(Clone)]
 pub enum DetachedRestore {
     Running,
-    Ended(Result<RestoreReport, String>),
+    Ended(Result<RestoreReport, Arc<NodeError>>),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ChunkError {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("its response is not base64")]
+    NotBase64,
 }
 
 /// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver
@@ -114,9 +124,7 @@ impl Backups {
         let this = Arc::clone(self);
         worker::spawn("restore", async move {
             let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
-            *this.detached.lock() = Some(DetachedRestore::Ended(
-                outcome.map_err(|error| error.to_string()),
-            ));
+            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(Arc::new)));
         });
         Ok(())
     }
@@ -229,13 +237,13 @@ impl Backups {
         node: NodeId,
         name: &str,
         offset: u64,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, ChunkError> {
         let query = DiagnosisQuery::BackupChunk {
             name: name.to_owned(),
             offset,
         };
         let json = self.cluster.ask_json(node, query, CHUNK_TIMEOUT).await?;
-        let text = serde_json::from_slice::<String>(&json.0).map_err(|error| error.to_string())?;
-        codec::from_base64(&text).ok_or_else(|| "its response is not base64".to_owned())
+        let text = serde_json::from_slice::<String>(&json.0)?;
+        codec::from_base64(&text).ok_or(ChunkError::NotBase64)
     }
 }

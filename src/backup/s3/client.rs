@@ -477,8 +477,8 @@ impl Client {
     }
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
-        let mut endpoint =
-            Endpoint::from_admin_url(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
+        let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str())
+            .map_err(|error| S3Error::permanent(error.to_string()))?;
         // A restored copy may list and download backups, but changes nothing in S3.
         let settings = self.configuration.now();
         let calls = if matches!(request.method, Method::Get | Method::Head) {

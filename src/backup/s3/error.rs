@@ -19,8 +19,10 @@ use ringfort_runtime::error::NodeError;
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
-#[derive(Debug, Clone, Default)]
-pub(super) struct S3Error {
+/// Why a request to S3 failed.
+#[derive(Debug, Clone, Default, thiserror::Error)]
+#[error("{text}")]
+pub struct S3Error {
     pub text: String,
     /// The same request may succeed later.
     pub is_transient: bool,
@@ -70,10 +72,10 @@ impl S3Error {
         }
     }
 
-    pub fn connection(why: impl AsRef<str>) -> Self {
+    pub fn connection(why: impl fmt::Display) -> Self {
         Self::transient(format!(
             "the connection to S3 failed: {}",
-            private(why.as_ref())
+            private(&why.to_string())
         ))
     }
 
@@ -138,7 +140,12 @@ impl S3Error {
 
     /// Explains an error response. `region` and `now_ms` are the values that the request was signed
     /// with.
-    pub fn from_response(head: &Parts, document: &ErrorBody, region: &str, now_ms: u64) -> Self {
+    pub(super) fn from_response(
+        head: &Parts,
+        document: &ErrorBody,
+        region: &str,
+        now_ms: u64,
+    ) -> Self {
         let status = head.status;
         let code = safe_identifier(&document.code).unwrap_or_default();
         let other_region = safe_identifier(&document.region)

@@ -17,6 +17,19 @@ const PART_TIMEOUT: Duration = Duration::from_secs(15);
 /// Ends the name of the upload with the whole part.
 const PART_SUFFIX: &str = ".part.test";
 
+/// Why the test of the S3 settings fails.
+#[derive(Debug, thiserror::Error)]
+pub enum S3TestError {
+    #[error("`backup_s3_url` is not set")]
+    NotConfigured,
+    #[error("it cannot {what}: {source}")]
+    Request { what: &'static str, source: S3Error },
+    #[error("S3 returns other bytes than were uploaded")]
+    ContentMismatch,
+    #[error("it can upload a small file, but not a backup's part of {size}: {source}")]
+    PartRefused { size: String, source: S3Error },
+}
+
 /// When a test began the upload with this name. `None` for any other upload.
 pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
     name.strip_suffix(PART_SUFFIX)?
@@ -26,15 +39,20 @@ pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
         .ok()
 }
 
-fn cannot(what: &str) -> impl Fn(S3Error) -> String {
-    move |error| format!("it cannot {what}: {}", error.text)
+fn cannot(what: &'static str) -> impl Fn(S3Error) -> S3TestError {
+    move |source| S3TestError::Request { what, source }
+}
+
+/// Words a failure that does not fail the test.
+fn warning(what: &'static str) -> impl Fn(S3Error) -> String {
+    move |error| cannot(what)(error).to_string()
 }
 
 impl S3Backups {
     /// Uploads, reads and deletes a small object, and sends one part of a backup's size.
-    pub async fn test(&self) -> Result<String, String> {
+    pub async fn test(&self) -> Result<String, S3TestError> {
         let client = self.client(
-            self.folder().ok_or("`backup_s3_url` is not set")?,
+            self.folder().ok_or(S3TestError::NotConfigured)?,
             SHORT_RETRY_PERIOD,
         );
         let who = &self.backups.cluster.who;
@@ -52,7 +70,7 @@ impl S3Backups {
                 .list_unfinished_uploads()
                 .await
                 .err()
-                .map(cannot("find abandoned uploads")),
+                .map(warning("find abandoned uploads")),
         );
 
         let warnings: String = warnings
@@ -67,7 +85,7 @@ impl S3Backups {
 }
 
 /// Takes an object through the life of a backup, and returns the warnings.
-async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, String> {
+async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S3TestError> {
     let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
     let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
     let send = async {
@@ -85,14 +103,14 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
     let mut warnings = Vec::from_iter(listing.warning());
     match read_first_bytes(client, object.clone()).await {
         Ok(read) if read == body => {}
-        Ok(_) => return Err("S3 returns other bytes than were uploaded".to_owned()),
-        Err(error) => warnings.push(cannot("read or restore")(error)),
+        Ok(_) => return Err(S3TestError::ContentMismatch),
+        Err(error) => warnings.push(warning("read or restore")(error)),
     }
 
     if let Err(error) = client.delete(&listing, &object).await {
         warnings.push(match client.describe_lock(&object).await {
             Some(lock) => format!("old backups stay until their lock ends: {lock}"),
-            None => cannot("prune old backups")(error),
+            None => warning("prune old backups")(error),
         });
     }
     Ok(warnings)
@@ -100,7 +118,11 @@ async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, S
 
 /// Sends one part of `bytes`, and returns the warnings. The upload is aborted, because Object Lock
 /// would retain a completed one.
-async fn test_whole_part(client: &Client, name: &str, bytes: usize) -> Result<Vec<String>, String> {
+async fn test_whole_part(
+    client: &Client,
+    name: &str,
+    bytes: usize,
+) -> Result<Vec<String>, S3TestError> {
     let size = units::size(bytes as u64);
     let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
     let sent = timeout(
@@ -113,14 +135,12 @@ async fn test_whole_part(client: &Client, name: &str, bytes: usize) -> Result<Ve
             .abort(&upload)
             .await
             .err()
-            .map(cannot("abort a failed upload")),
+            .map(warning("abort a failed upload")),
     );
 
     match sent {
         Ok(Ok(_etag)) => {}
-        Ok(Err(error)) => {
-            return Err(format!("it can upload a small file, but not a backup's part of {size}: {}", error.text));
-        }
+        Ok(Err(source)) => return Err(S3TestError::PartRefused { size, source }),
         // A backup tolerates a much slower line than a person who waits for the test.
         Err(_elapsed) => warnings.push(format!(
             "a part of {size} did not arrive within {} s, so it is unknown whether S3 accepts that size",

@@ -5,14 +5,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::restart::Restarts;
+use crate::restart::{ConfigCheckError, Restarts};
 use ringfort_base::{tick, time};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 
 /// The interval between two checks of the conditions for a restart.
@@ -24,6 +26,23 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The wait after a failed restart. It is long, because each attempt adds an entry to the audit
 /// log.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
+
+/// Why this node does not restart now.
+#[derive(Debug, thiserror::Error)]
+enum RebuildError {
+    #[error("the cluster cannot do without this machine")]
+    StillNeeded,
+    #[error("another machine is down, or has lost files too")]
+    PeerUnsound,
+    #[error(transparent)]
+    Configuration(#[from] ConfigCheckError),
+    #[error("{machine} cannot check its disk: {why}")]
+    Unanswered { machine: String, why: String },
+    #[error("the other machines have not yet found their disks intact")]
+    DisksUnverified,
+    #[error(transparent)]
+    Restart(NodeError),
+}
 
 pub struct Rebuilder {
     cluster: Arc<Cluster>,
@@ -71,9 +90,10 @@ impl Rebuilder {
                 continue;
             }
 
-            let Err(reason) = self.try_restart(&mut possible_since).await else {
+            let Err(error) = self.try_restart(&mut possible_since).await else {
                 return;
             };
+            let reason = error.to_string();
             if logged.as_ref() != Some(&reason) {
                 tracing::warn!(
                     reason,
@@ -86,7 +106,7 @@ impl Rebuilder {
 
     /// Restarts this node if all conditions hold, and otherwise returns the reason. The peers' disk
     /// checks count only if they began after `possible_since`, when the last other obstacle ended.
-    async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), String> {
+    async fn try_restart(&self, possible_since: &mut Option<Instant>) -> Result<(), RebuildError> {
         let since = possible_since.take().unwrap_or_else(time::mono);
         self.check_cluster()?;
         self.restarts.check_configuration().await?;
@@ -101,34 +121,31 @@ impl Rebuilder {
         {
             tracing::warn!(%error, "the restart for a recovery failed");
             tokio::time::sleep(RETRY_AFTER).await;
-            return Err(error.to_string());
+            return Err(RebuildError::Restart(error));
         }
         Ok(())
     }
 
     /// Requires that all peers have checked their disks since that time. A peer may have damage
     /// that its own scrub has not reached, and the refill reads all its data.
-    async fn check_peers(&self, since: Instant) -> Result<(), String> {
+    async fn check_peers(&self, since: Instant) -> Result<(), RebuildError> {
         let request = DiagnosisQuery::TablesIntact {
             max_age_ms: time::millis(since.elapsed()),
         };
         let (are_intact, unanswered) = self.cluster.ask_all(request, TIMEOUT, async { true }).await;
 
-        if let Some(peer) = unanswered.first() {
-            return Err(format!(
-                "{} cannot check its disk: {}",
-                peer.machine, peer.why
-            ));
+        if let Some(Unanswered { machine, why }) = unanswered.into_iter().next() {
+            return Err(RebuildError::Unanswered { machine, why });
         }
         if are_intact.contains(&false) {
-            return Err("the other machines have not yet found their disks intact".to_owned());
+            return Err(RebuildError::DisksUnverified);
         }
         Ok(())
     }
 
-    fn check_cluster(&self) -> Result<(), &'static str> {
+    fn check_cluster(&self) -> Result<(), RebuildError> {
         if !self.restarts.can_spare_this_node() {
-            return Err("the cluster cannot do without this machine");
+            return Err(RebuildError::StillNeeded);
         }
 
         // A refill would wait for an owner that is down or has lost files, and this node would
@@ -143,7 +160,7 @@ impl Rebuilder {
             .keys()
             .all(|node| *node == self.cluster.who.node || is_sound(*node))
         {
-            return Err("another machine is down, or has lost files too");
+            return Err(RebuildError::PeerUnsound);
         }
         Ok(())
     }

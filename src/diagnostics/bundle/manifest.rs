@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, text};
+use crate::bundle::error::PackError;
 use crate::bundle::{FileView, SUMMARY, report};
 use ringfort_base::{checksum, codec, time};
 
@@ -31,7 +32,7 @@ pub fn files(
     origins: &BTreeMap<&'static str, Origin>,
     machine_name: &str,
     now_ms: u64,
-) -> Result<Vec<(FileView, Vec<u8>)>, String> {
+) -> Result<Vec<(FileView, Vec<u8>)>, PackError> {
     let mut files = Vec::new();
     let mut gaps = Vec::new();
     for (name, origin) in origins {
@@ -46,10 +47,7 @@ pub fn files(
             format!("data/{name}.json")
         };
         let document = documents.get(name);
-        let bytes = document
-            .map(serde_json::to_vec_pretty)
-            .transpose()
-            .map_err(|error| error.to_string())?;
+        let bytes = document.map(serde_json::to_vec_pretty).transpose()?;
 
         // Leave out the machines that did not respond, because the report names them itself.
         gaps.extend(
@@ -83,8 +81,7 @@ pub fn files(
 
     let started = time::mono();
     let missing = join_reasons(&gaps);
-    let page =
-        report::render(documents, gaps, machine_name, now_ms).map_err(|error| error.to_string())?;
+    let page = report::render(documents, gaps, machine_name, now_ms)?;
     files.push(file_entry(
         "report.html".to_owned(),
         page.into(),

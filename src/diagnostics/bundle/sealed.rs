@@ -1,22 +1,35 @@
 //! Encrypts a bundle to the vendor's key, and decrypts it there.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
 use ringfort_config::age_key::{self, AgeKey};
 
-pub(crate) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("the bundle could not be encrypted: {source}")]
+pub(crate) struct EncryptError {
+    source: io::Error,
+}
+
+/// Why a bundle cannot be decrypted.
+#[derive(Debug, thiserror::Error)]
+pub enum DecryptError {
+    #[error(transparent)]
+    Age(#[from] age_key::DecryptError),
+    #[error(transparent)]
+    Read(#[from] io::Error),
+}
+
+pub(crate) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, EncryptError> {
     let writer = age_key::encrypt(std::slice::from_ref(key), Vec::new());
     let sealed =
         writer.and_then(|mut writer| writer.write_all(plain).and_then(|()| writer.finish()));
-    sealed.map_err(|error| format!("the bundle could not be encrypted: {error}"))
+    sealed.map_err(|source| EncryptError { source })
 }
 
 /// Decrypts a bundle. `key_file` is the content of a file with a private age key.
-pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, String> {
+pub fn decrypt(key_file: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
     let mut plain = Vec::new();
-    age_key::decrypt(key_file, sealed)?
-        .read_to_end(&mut plain)
-        .map_err(|error| error.to_string())?;
+    age_key::decrypt(key_file, sealed)?.read_to_end(&mut plain)?;
     Ok(plain)
 }
 
@@ -94,11 +107,13 @@ mod tests {
             assert!(
                 decrypt(&key, &sealed[..sealed.len() - 1])
                     .unwrap_err()
+                    .to_string()
                     .contains("cut short")
             );
             assert!(
                 decrypt(public.as_bytes(), &sealed)
                     .unwrap_err()
+                    .to_string()
                     .contains("AGE-SECRET-KEY")
             );
         }

@@ -19,11 +19,11 @@ use ringfort_base::limits::{
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::crash_sender;
 use ringfort_net::tls::PeerIdentity;
-use ringfort_observe::crash::Report;
+use ringfort_observe::crash::{CrashError, Report};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_store::crashes::Crashes;
-use ringfort_store::identity::peer;
+use ringfort_store::identity::{IdentityError, peer};
 use ringfort_store::{data_dir, identity};
 
 /// The crash sender waits this long for one peer. That covers the connection, the handshake and the
@@ -36,6 +36,25 @@ const PEER_LIST_BYTES_MAX: usize = 256 * 1024;
 pub const CRASH_SENDER: &str = "RINGFORT_COURIER";
 
 const PEER_LIST_FILE: &str = "blackbox/peers.json";
+
+/// Why a crash report is not sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DeliveryError {
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Report(#[from] CrashError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("this node has no identity yet")]
+    NoIdentity,
+    #[error("it has no address")]
+    NoAddress,
+    #[error(transparent)]
+    Send(crash_sender::SendError),
+    #[error("it did not keep it")]
+    NotKept,
+}
 
 /// The peers to contact, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -120,9 +139,9 @@ impl CrashReports {
 pub async fn run(data: &Path) -> Exit {
     let report = match read_report_from_stdin() {
         Ok(report) => report,
-        Err(reason) => {
+        Err(error) => {
             tracing::warn!(
-                reason,
+                reason = error.to_string(),
                 "a crash sender was handed no crash report; the worker sends what is on the disk"
             );
             return Exit::Usage;
@@ -139,10 +158,10 @@ pub async fn run(data: &Path) -> Exit {
             );
             Exit::TryAgain
         }
-        Ok(Err(reason)) => {
+        Ok(Err(error)) => {
             tracing::warn!(
                 id = id.as_str(),
-                reason,
+                reason = error.to_string(),
                 "a crash report could not be sent; the worker tries again"
             );
             Exit::TryAgain
@@ -151,26 +170,23 @@ pub async fn run(data: &Path) -> Exit {
 }
 
 /// The report comes from standard input, because the disk may be what failed.
-fn read_report_from_stdin() -> Result<Report, String> {
+fn read_report_from_stdin() -> Result<Report, DeliveryError> {
     let mut bytes = Vec::new();
-    let read = std::io::stdin()
+    std::io::stdin()
         .take(CRASH_BYTES_MAX as u64 + 1)
-        .read_to_end(&mut bytes);
-    read.map_err(|error| error.to_string())?;
-    Report::parse(&bytes).map_err(|error| error.to_string())
+        .read_to_end(&mut bytes)?;
+    Ok(Report::parse(&bytes)?)
 }
 
 /// Sends a report to two peers, or to all if there are fewer, and returns whether they have it.
 /// Fails before sending if the identity or the peer list is unreadable.
-pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String> {
+pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, DeliveryError> {
     let id = &report.id;
-    let list = PeerList::read(data).map_err(|error| error.to_string())?;
+    let list = PeerList::read(data)?;
 
     let dir = data.join("identity");
-    let who = identity::read(&dir)
-        .map_err(|error| error.to_string())?
-        .ok_or("this node has no identity yet")?;
-    let files = peer::read(&dir, &who).map_err(|error| error.to_string())?;
+    let who = identity::read(&dir)?.ok_or(DeliveryError::NoIdentity)?;
+    let files = peer::read(&dir, &who)?;
     let peer_identity = PeerIdentity {
         cluster: who.cluster,
         node: who.node,
@@ -188,8 +204,12 @@ pub(crate) async fn deliver(data: &Path, report: &Report) -> Result<bool, String
         }
         match send_to_peer(&peer_identity, peer, &request).await {
             Ok(()) => kept += 1,
-            Err(reason) => {
-                tracing::debug!(node = %peer.node, reason, "a peer did not take a crash report")
+            Err(error) => {
+                tracing::debug!(
+                    node = %peer.node,
+                    reason = error.to_string(),
+                    "a peer did not take a crash report"
+                );
             }
         }
     }
@@ -207,8 +227,8 @@ async fn send_to_peer(
     peer_identity: &PeerIdentity,
     peer: &PeerEntry,
     request: &DiagnosisRequest,
-) -> Result<(), String> {
-    let mut last_error = "it has no address".to_owned();
+) -> Result<(), DeliveryError> {
+    let mut last_error = DeliveryError::NoAddress;
     for address in &peer.addresses {
         let frame = encode_request(request.clone(), PEER_TIMEOUT);
         match crash_sender::ask(peer_identity, peer.node, address, &frame, PEER_TIMEOUT).await {
@@ -219,9 +239,9 @@ async fn send_to_peer(
                 }) if *diagnosis == DiagnosisResponse::Kept => {
                     return Ok(());
                 }
-                Ok(_) | Err(_) => last_error = "it did not keep it".to_owned(),
+                Ok(_) | Err(_) => last_error = DeliveryError::NotKept,
             },
-            Err(reason) => last_error = reason,
+            Err(error) => last_error = DeliveryError::Send(error),
         }
     }
     Err(last_error)

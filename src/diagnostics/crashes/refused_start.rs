@@ -41,8 +41,11 @@ pub async fn deliver_report(data: &Path, report: Report) {
 
     match tokio::time::timeout(CRASH_SENDER_BUDGET, crash_sender::deliver(data, &report)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(reason)) => {
-            tracing::debug!(reason, "others could not be told why this start is refused")
+        Ok(Err(error)) => {
+            tracing::debug!(
+                reason = error.to_string(),
+                "others could not be told why this start is refused"
+            );
         }
         Err(_elapsed) => {
             tracing::debug!("others could not be told in time why this start is refused")

@@ -12,7 +12,7 @@ use crate::doctor::{Check, Examination, Verdict};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
-use ringfort_control::consensus::Consensus;
+use ringfort_control::consensus::{Consensus, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_control::lane::NoPeers;
 use ringfort_control::recover::Evidence;
@@ -204,7 +204,16 @@ fn request_refill(dir: &DataDir, has_lost_data: bool) -> Result<bool, OfflineErr
     Ok(memory.read(|known| known.loss.is_some()))
 }
 
-async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, String> {
+/// Why the control group of the stopped node takes no command.
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error(transparent)]
+    Open(#[from] JournalError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, GroupError> {
     let on_poison =
         Box::new(|error: &JournalError| tracing::error!(%error, "the control journal failed"));
     let opened = Group::open(
@@ -215,12 +224,12 @@ async fn open_group(dir: &DataDir, node: NodeId) -> Result<Group, String> {
         on_poison,
     )
     .await;
-    Ok(opened.map_err(|error| error.to_string())?.0)
+    Ok(opened?.0)
 }
 
 /// Raises the fences of all registers. A register's row may revert to an earlier fence, and a fence
 /// would then be issued twice.
-async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), String> {
+async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
     let group = open_group(dir, node).await?;
     let state = group.state();
 
@@ -242,12 +251,12 @@ async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), String> {
         }
     }
     group.close();
-    result.map_err(|error| error.to_string())
+    Ok(result?)
 }
 
 /// Records in the audit log why some of its entries may be missing. The control journal must be
 /// whole again.
-async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(), String> {
+async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(), GroupError> {
     let group = open_group(dir, node).await?;
     let by = Attribution {
         name: "local owner".to_owned(),
@@ -266,11 +275,7 @@ async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(
         description,
         AuditAction::Recover.into(),
     );
-    let recorded = group
-        .propose(entry)
-        .await
-        .map(drop)
-        .map_err(|error| error.to_string());
+    let recorded = group.propose(entry).await.map(drop);
     group.close();
-    recorded
+    Ok(recorded?)
 }

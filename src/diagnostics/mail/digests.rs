@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::SendError;
 use super::ledger::MailLedger;
 use super::outbox::Outbox;
 use ringfort_base::checksum;
@@ -152,7 +153,7 @@ impl Digests {
                 if !options.to.is_empty() {
                     let mail = options
                         .text(&subject, format!("{text}\n{details}"))
-                        .map_err(NodeError::Unsuitable)?;
+                        .map_err(SendError::from)?;
                     outbox.queue(&options, mail).await?;
                 }
             }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::queue;
 use super::relay::{COMMAND_TIMEOUT, Failure, FailureKind, Relay};
+use super::{SendError, queue};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::clock::Time;
@@ -256,9 +256,9 @@ impl Outbox {
         options: &MailOptions,
         to: &str,
         mail: Vec<u8>,
-    ) -> Result<(), String> {
+    ) -> Result<(), SendError> {
         if let Some(why) = self.pause_reason() {
-            return Err(format!("mail is paused: {why}"));
+            return Err(SendError::Paused { why });
         }
 
         let to = to.to_owned();
@@ -266,12 +266,8 @@ impl Outbox {
             relay.send_within(COMMAND_TIMEOUT, &to, &mail)
         })
         .await;
-        let why = result.as_ref().err().map(|failure| failure.why.clone());
-        self.delivery.lock().record_session(result);
-        match why {
-            Some(why) => Err(why),
-            None => Ok(()),
-        }
+        self.delivery.lock().record_session(result.clone());
+        Ok(result?)
     }
 
     pub(crate) fn clear_failures(&self) {
@@ -279,7 +275,11 @@ impl Outbox {
     }
 
     /// Sends a mail to each recipient at once. A success ends the pause of the queue and the alarm.
-    pub async fn test(&self, options: &MailOptions, machine: &str) -> Result<String, String> {
+    pub(crate) async fn test(
+        &self,
+        options: &MailOptions,
+        machine: &str,
+    ) -> Result<String, SendError> {
         let alarm_recipients = options
             .recipients_of(None)
             .into_iter()
@@ -287,7 +287,7 @@ impl Outbox {
         let options =
             &options.addressed_to(options.to.iter().cloned().chain(alarm_recipients).collect());
         if options.to.is_empty() {
-            return Err("`mail_to` is not set".to_owned());
+            return Err(SendError::NoRecipients);
         }
 
         let mail = options.text(
@@ -301,7 +301,10 @@ impl Outbox {
                 relay.send(&recipient, &mail)
             })
             .await;
-            sent.map_err(|failure| format!("the mail to {to} was not taken: {}", failure.why))?;
+            sent.map_err(|source| SendError::NotTaken {
+                to: to.clone(),
+                source,
+            })?;
         }
 
         self.clear_failures();

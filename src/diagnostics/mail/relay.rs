@@ -15,7 +15,8 @@ use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
 use ringfort_proto::control::difference::private;
 
-use ringfort_net::{resolve, roots};
+use ringfort_net::resolve;
+use ringfort_net::roots::{self, RootsError};
 use ringfort_runtime::settings::mail::{MailOptions, Security, check_login, parse_relay_url};
 use ringfort_runtime::worker;
 
@@ -41,7 +42,8 @@ pub(crate) enum FailureKind {
     Rejected,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{why}")]
 pub(crate) struct Failure {
     pub kind: FailureKind,
     pub why: String,
@@ -80,7 +82,7 @@ impl Relay {
 
         let addresses = resolve::resolve(&host, port)
             .await
-            .map_err(|error| unreachable_error(error_text(error)))?;
+            .map_err(|error| unreachable_error(error.to_string()))?;
         let options = options.clone();
         let session = move || {
             let mut last_error = "it has no address".to_owned();
@@ -99,7 +101,7 @@ impl Relay {
                             options,
                         }));
                     }
-                    Err(why) => last_error = why,
+                    Err(error) => last_error = error.to_string(),
                 }
             }
             Ok(Err(unreachable_error(last_error)))
@@ -257,6 +259,20 @@ impl Drop for Relay {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ConnectError {
+    #[error("{0}; give them in `mail_ca`")]
+    Authorities(#[from] RootsError),
+    #[error(transparent)]
+    TlsSetup(Error),
+    #[error("{address}: {}{advice}", describe_error(source))]
+    Smtp {
+        address: SocketAddr,
+        source: Error,
+        advice: String,
+    },
+}
+
 /// Connects to one address of the relay.
 struct Connector<'w> {
     options: &'w MailOptions,
@@ -267,7 +283,7 @@ struct Connector<'w> {
 }
 
 impl Connector<'_> {
-    fn connect(&self) -> Result<SmtpConnection, String> {
+    fn connect(&self) -> Result<SmtpConnection, ConnectError> {
         let MailOptions {
             user, authorities, ..
         } = self.options;
@@ -278,22 +294,18 @@ impl Connector<'_> {
             && self.security == Security::StartTls;
 
         if self.security == Security::None || (is_local && authorities.is_none()) {
-            return self
-                .greet(None)
-                .map_err(|error| self.describe_with_advice(&error));
+            return self.greet(None).map_err(|error| self.with_advice(error));
         }
 
-        let roots = roots::load(authorities.as_deref())
-            .map_err(|error| format!("{error}; give them in `mail_ca`"))?;
+        let roots = roots::load(authorities.as_deref())?;
         let mut tls =
             TlsParameters::builder(self.host.to_owned()).certificate_store(CertificateStore::None);
         for root in &roots {
-            tls =
-                tls.add_root_certificate(Certificate::from_der(root.to_vec()).map_err(error_text)?);
+            let root = Certificate::from_der(root.to_vec()).map_err(ConnectError::TlsSetup)?;
+            tls = tls.add_root_certificate(root);
         }
-        let error = match self
-            .connect_with_tls(&tls.clone().build_rustls().map_err(error_text)?, is_local)
-        {
+        let verified = tls.clone().build_rustls().map_err(ConnectError::TlsSetup)?;
+        let error = match self.connect_with_tls(&verified, is_local) {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
@@ -304,14 +316,16 @@ impl Connector<'_> {
             // before the comparison.
             let unverified = tls
                 .dangerous_accept_invalid_certs(true)
-                .dangerous_accept_invalid_hostnames(true);
+                .dangerous_accept_invalid_hostnames(true)
+                .build_rustls()
+                .map_err(ConnectError::TlsSetup)?;
             let has_configured_certificate = |connection: &SmtpConnection| {
                 connection
                     .peer_certificate()
                     .is_ok_and(|certificate| roots.iter().any(|root| **root == certificate))
             };
             if let Some(connection) = self
-                .connect_with_tls(&unverified.build_rustls().map_err(error_text)?, false)
+                .connect_with_tls(&unverified, false)
                 .ok()
                 .filter(has_configured_certificate)
             {
@@ -319,7 +333,7 @@ impl Connector<'_> {
             }
         }
 
-        Err(self.describe_with_advice(&error))
+        Err(self.with_advice(error))
     }
 
     fn greet(&self, tls: Option<&TlsParameters>) -> Result<SmtpConnection, Error> {
@@ -345,15 +359,15 @@ impl Connector<'_> {
         Ok(connection)
     }
 
-    fn describe_with_advice(&self, error: &Error) -> String {
-        let advice = match io_kind(error) {
-            _ if is_certificate_error(error) => format!("; {}", self.options.certificate_advice()),
+    fn with_advice(&self, error: Error) -> ConnectError {
+        let advice = match io_kind(&error) {
+            _ if is_certificate_error(&error) => format!("; {}", self.options.certificate_advice()),
             Some(ErrorKind::ConnectionRefused) if self.address.port() == 587 => {
                 "; many relays listen on port 25: add :25".to_owned()
             }
             // lettre reports a missing STARTTLS only as an error of the client.
             _ if self.security == Security::StartTls
-                && (error.is_client() || is_tls_failure(error)) =>
+                && (error.is_client() || is_tls_failure(&error)) =>
             {
                 format!(
                     "; if this relay has no usable TLS and your network is trusted, set `mail_server` to smtp+plain://HOST:{}",
@@ -362,7 +376,11 @@ impl Connector<'_> {
             }
             Some(_) | None => String::new(),
         };
-        format!("{}: {}{advice}", self.address, describe_error(error))
+        ConnectError::Smtp {
+            address: self.address,
+            source: error,
+            advice,
+        }
     }
 }
 
@@ -404,10 +422,6 @@ fn classify_error(error: &Error) -> Failure {
             FailureKind::Deferred.because(format!("the connection to the relay failed: {text}"))
         }
     }
-}
-
-fn error_text(error: impl ToString) -> String {
-    error.to_string()
 }
 
 fn io_kind(error: &Error) -> Option<ErrorKind> {

@@ -3,7 +3,7 @@
 
 use lettre::message::{MultiPart, SinglePart};
 
-use super::{Mailer, attachment};
+use super::{Mailer, SendError, attachment};
 use crate::bundle::sealed;
 use ringfort_runtime::error::NodeError;
 
@@ -27,7 +27,8 @@ impl Mailer {
         let (extension, bytes) = match &settings.support.key {
             Some(key) => (
                 "json.age",
-                sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?,
+                sealed::encrypt(key, &summary)
+                    .map_err(|error| NodeError::Unsuitable(error.to_string()))?,
             ),
             None => ("json", summary),
         };
@@ -38,13 +39,11 @@ impl Mailer {
             .singlepart(SinglePart::plain(
                 "`ringfort bundle summary` reads the attachment.\n".to_owned(),
             ))
-            .singlepart(attachment(&name, bytes).map_err(NodeError::Unsuitable)?);
+            .singlepart(attachment(&name, bytes)?);
 
-        let mail = options.message(&format!("Ringfort: summary of cluster {cluster}"), parts);
-        self.outbox
-            .send_once(&options, to, mail.map_err(NodeError::Unsuitable)?)
-            .await
-            .map_err(NodeError::Unsuitable)
+        let subject = format!("Ringfort: summary of cluster {cluster}");
+        let mail = options.message(&subject, parts).map_err(SendError::from)?;
+        Ok(self.outbox.send_once(&options, to, mail).await?)
     }
 
     /// Queues a mail to `mail_to`, if that is set.
@@ -58,7 +57,7 @@ impl Mailer {
             return Ok(());
         };
 
-        let mail = options.text(subject, text).map_err(NodeError::Unsuitable)?;
+        let mail = options.text(subject, text).map_err(SendError::from)?;
         self.outbox.queue(options, mail).await?;
         self.outbox.wake.notify_one();
         Ok(())

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{PeerResponse, find_lost_voters};
+use super::{PeerResponse, Refusal, find_lost_voters};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_control::recover::SurvivorState;
 use ringfort_control::types::{EntryId, Members};
@@ -40,7 +40,7 @@ fn known(voters: &[u64]) -> SurvivorState {
     }
 }
 
-fn verdict(known: &SurvivorState, responses: &[(u64, PeerResponse)]) -> Result<Vec<u64>, String> {
+fn verdict(known: &SurvivorState, responses: &[(u64, PeerResponse)]) -> Result<Vec<u64>, Refusal> {
     let responses: BTreeMap<_, _> = responses
         .iter()
         .map(|(node, response)| (NodeId(*node), response.clone()))
@@ -96,32 +96,34 @@ fn a_survivor_goes_on_without_the_voters_that_are_silent() {
 fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     let three = known(&[1, 2, 3]);
     for node in [2, 9] {
-        let refused =
-            verdict(&three, &[(node, PeerResponse::Up(id(6))), (3, silent())]).unwrap_err();
-        assert!(
-            refused.contains(&format!("machine {node} can be reached and knows more")),
-            "{refused}"
+        assert_eq!(
+            verdict(&three, &[(node, PeerResponse::Up(id(6))), (3, silent())]),
+            Err(Refusal::PeerAhead { peer: NodeId(node) })
         );
     }
-    let refused = verdict(&three, &[(2, PeerResponse::Up(id(5))), (3, silent())]).unwrap_err();
-    assert!(
-        refused.contains("a majority of the voters is there"),
-        "{refused}"
+    assert_eq!(
+        verdict(&three, &[(2, PeerResponse::Up(id(5))), (3, silent())]),
+        Err(Refusal::HasMajority)
     );
-    assert!(
-        verdict(&known(&[1]), &[])
-            .unwrap_err()
-            .contains("a majority"),
+    assert_eq!(
+        verdict(&known(&[1]), &[]),
+        Err(Refusal::HasMajority),
         "a lone node has lost nothing"
     );
-    let refused = verdict(&three, &[(2, PeerResponse::Later), (3, silent())]).unwrap_err();
-    assert!(refused.contains("later generation"), "{refused}");
-    let refused = verdict(
-        &three,
-        &[(2, PeerResponse::Removed("gone".to_owned())), (3, silent())],
-    )
-    .unwrap_err();
-    assert!(refused.contains("machine 2 says: gone"), "{refused}");
+    assert_eq!(
+        verdict(&three, &[(2, PeerResponse::Later), (3, silent())]),
+        Err(Refusal::LaterGeneration { peer: NodeId(2) })
+    );
+    assert_eq!(
+        verdict(
+            &three,
+            &[(2, PeerResponse::Removed("gone".to_owned())), (3, silent())]
+        ),
+        Err(Refusal::Removed {
+            peer: NodeId(2),
+            why: "gone".to_owned()
+        })
+    );
 }
 
 #[test]
@@ -136,15 +138,13 @@ fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
         verdict(&three, &[(2, not_voting(4)), (3, silent())]),
         Ok(vec![3])
     );
-    assert!(
-        verdict(&three, &[(2, not_voting(6)), (3, silent())])
-            .unwrap_err()
-            .contains("knows more")
+    assert_eq!(
+        verdict(&three, &[(2, not_voting(6)), (3, silent())]),
+        Err(Refusal::PeerAhead { peer: NodeId(2) })
     );
-    assert!(
-        verdict(&three, &[(2, not_voting(4)), (3, PeerResponse::Up(id(5)))])
-            .unwrap_err()
-            .contains("a majority")
+    assert_eq!(
+        verdict(&three, &[(2, not_voting(4)), (3, PeerResponse::Up(id(5)))]),
+        Err(Refusal::HasMajority)
     );
 
     let one_votes = [(NodeId(2), PeerResponse::Up(id(5))), (NodeId(3), silent())].into();

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::Rescue;
 use super::summary::Overview;
+use crate::bundle::error::CollectError;
 use crate::bundle::{Bundle, BundleOptions, SUMMARY, pack_files};
 use crate::crashes::view::CrashQuery;
 use crate::logs::merged::LogQuery;
@@ -47,7 +48,7 @@ impl Rescue {
         // respond.
         let log = log
             .map(|page| json!({ "lines": page.lines, "more": page.next.is_some() }))
-            .map_err(|error| error.to_string());
+            .map_err(CollectError::from);
 
         let more = listing.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
@@ -76,8 +77,13 @@ impl Rescue {
         let name = self.0.name.clone();
         let age_key = self.0.age_key.clone();
         let pack = move || {
-            pack_files(documents, &data, options, &name, age_key.as_ref())
-                .map_err(NodeError::Unsuitable)
+            Ok(pack_files(
+                documents,
+                &data,
+                options,
+                &name,
+                age_key.as_ref(),
+            )?)
         };
         let bundle = Arc::new(worker::block("packing a bundle", pack).await?);
 

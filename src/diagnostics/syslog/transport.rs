@@ -13,9 +13,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use ringfort_base::time::{self, WallTime};
-use ringfort_net::call::{ConnectError, Endpoint};
+use ringfort_net::call::{ConnectError, Endpoint, EndpointError};
 use ringfort_net::client::Stream;
-use ringfort_net::roots;
+use ringfort_net::roots::{self, RootsError};
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::SyslogServer;
 use ringfort_runtime::worker;
 
@@ -39,6 +40,32 @@ pub(super) const CRITICAL: u8 = 2;
 pub(super) const WARNING: u8 = 4;
 pub(super) const NOTICE: u8 = 5;
 const DEBUG: u8 = 7;
+
+/// Why messages do not reach the syslog server.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SyslogError {
+    #[error(transparent)]
+    Url(#[from] EndpointError),
+    #[error(transparent)]
+    Authorities(#[from] RootsError),
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    ConnectTcp(ConnectError),
+    #[error("{source}{}", tls_advice(source))]
+    ConnectTls { source: ConnectError },
+    #[error("{url}: {source}")]
+    Send { url: String, source: io::Error },
+}
+
+impl SyslogError {
+    pub(super) fn send(server: &SyslogServer, source: io::Error) -> Self {
+        Self::Send {
+            url: server.url.clone(),
+            source,
+        }
+    }
+}
 
 /// Formats one message. Its JSON has no line breaks, so a user's text cannot forge another message.
 pub(super) fn message(
@@ -92,7 +119,7 @@ impl<'c> Connection<'c> {
         server: &SyslogServer,
         machine: &'c str,
         timing: &'c mut ServerTiming,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SyslogError> {
         let stream = connect(server).await?;
         let opened_at = Instant::now();
         Ok(Self {
@@ -223,7 +250,7 @@ async fn connect(
     SyslogServer {
         url, authorities, ..
     }: &SyslogServer,
-) -> Result<Box<dyn Stream>, String> {
+) -> Result<Box<dyn Stream>, SyslogError> {
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let endpoint = Endpoint::new(&format!("https://{address}"), &[address.to_owned()])?;
     if scheme == "tcp" {
@@ -231,7 +258,7 @@ async fn connect(
             endpoint
                 .connect_tcp()
                 .await
-                .map_err(|error| error.to_string())?,
+                .map_err(SyslogError::ConnectTcp)?,
         ));
     }
 
@@ -240,23 +267,23 @@ async fn connect(
         Ok(roots::load(authorities.as_deref()).map(roots::store))
     });
     endpoint
-        .connect(loaded.await.map_err(|error| error.to_string())??)
+        .connect(loaded.await??)
         .await
-        .map_err(describe_connect_error)
+        .map_err(|source| SyslogError::ConnectTls { source })
 }
 
-/// Describes a failed connection, with advice if the cause is a common one.
-fn describe_connect_error(error: ConnectError) -> String {
+/// Empty unless the cause is a common one.
+fn tls_advice(error: &ConnectError) -> &'static str {
     match error {
-        ConnectError::UnknownIssuer { .. } => format!("{error}; give its authority in `syslog_ca`"),
+        ConnectError::UnknownIssuer { .. } => "; give its authority in `syslog_ca`",
         // A port without TLS reads the handshake as a message, and never responds.
         ConnectError::Timeout { .. } => {
-            format!("{error}; if the server runs, check tls:// or tcp://, and the port")
+            "; if the server runs, check tls:// or tcp://, and the port"
         }
         ConnectError::Io { .. }
         | ConnectError::Resolve(_)
         | ConnectError::LinkLocal { .. }
-        | ConnectError::Proxy { .. } => error.to_string(),
+        | ConnectError::Proxy { .. } => "",
     }
 }
 

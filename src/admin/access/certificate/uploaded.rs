@@ -23,6 +23,28 @@ use ringfort_store::data_dir;
 /// Holds both the key and the chain, so that they change atomically.
 const FILE: &str = "identity/uploaded.pem";
 
+#[derive(Debug, thiserror::Error)]
+enum UploadError {
+    #[error(
+        "this is a binary file, such as .pfx, .p12 or .der, and PEM text is needed; convert it with `openssl \
+         pkcs12 -in FILE -noenc` or `openssl x509 -inform der -in FILE`"
+    )]
+    Binary,
+    #[error("the files are too large for a certificate and its key")]
+    TooLarge,
+    #[error(transparent)]
+    Invalid(#[from] InvalidFile),
+    #[error(
+        "the certificate is valid only from {} to {}",
+        time::rfc3339(*not_before_ms),
+        time::rfc3339(*not_after_ms)
+    )]
+    NotValidNow {
+        not_before_ms: u64,
+        not_after_ms: u64,
+    },
+}
+
 /// The uploaded certificate of a data directory. Blocks.
 pub fn files(data: &Path) -> Option<Files> {
     let path = data.join(FILE);
@@ -82,7 +104,8 @@ impl Uploads {
             Some(_) => {}
         }
 
-        let (pem, view) = validate(certificate, key).map_err(|why| Reason::Invalid.because(why))?;
+        let (pem, view) = validate(certificate, key)
+            .map_err(|error| Reason::Invalid.because(error.to_string()))?;
 
         let what = format!(
             "uploads a certificate to {}: {}",
@@ -146,17 +169,13 @@ impl Uploads {
 
 /// Joins the uploaded files into one PEM text. Fails unless the key matches the certificate and the
 /// certificate is valid now.
-fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), String> {
+fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), UploadError> {
     // Every DER file begins with a SEQUENCE.
     if [certificate, key]
         .iter()
         .any(|file| file.first() == Some(&0x30))
     {
-        return Err(
-            "this is a binary file, such as .pfx, .p12 or .der, and PEM text is needed; convert it with `openssl \
-                    pkcs12 -in FILE -noenc` or `openssl x509 -inform der -in FILE`"
-                .to_owned(),
-        );
+        return Err(UploadError::Binary);
     }
 
     // PEM is ASCII. This drops byte order marks and the zeros of UTF-16.
@@ -168,14 +187,10 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
     };
     let pem = format!("{}\n{}\n", ascii(certificate).trim(), ascii(key).trim());
     if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
-        return Err("the files are too large for a certificate and its key".to_owned());
+        return Err(UploadError::TooLarge);
     }
 
-    let server_cert =
-        parse(pem.as_bytes(), pem.as_bytes(), UPLOADED).map_err(|unfit| match unfit {
-            InvalidFile::Certificate(why) => format!("the certificate file {why}"),
-            InvalidFile::Key(why) => format!("the key file {why}"),
-        })?;
+    let server_cert = parse(pem.as_bytes(), pem.as_bytes(), UPLOADED)?;
 
     let CertificateView {
         not_before_ms,
@@ -183,11 +198,10 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
         ..
     } = server_cert.view;
     if !(not_before_ms..=not_after_ms).contains(&WallTime::now().as_millis()) {
-        return Err(format!(
-            "the certificate is valid only from {} to {}",
-            time::rfc3339(not_before_ms),
-            time::rfc3339(not_after_ms)
-        ));
+        return Err(UploadError::NotValidNow {
+            not_before_ms,
+            not_after_ms,
+        });
     }
     Ok((pem, server_cert.view))
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::{Session, SignInError, sign_in_caller};
 use crate::access::Access;
-use provider::{Failure, Person, Provider};
+use provider::{Failure, Person, Provider, ProviderError};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -97,8 +97,27 @@ pub struct CallbackParams {
     pub error_description: Option<String>,
 }
 
+/// Why the test of the settings for single sign-on fails.
+#[derive(Debug, thiserror::Error)]
+pub enum SignOnTestError {
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    Discovery(#[from] Arc<ProviderError>),
+    /// The token endpoint fails, or refuses the client.
+    #[error("{why}")]
+    TokenEndpoint { why: String },
+    /// The provider refuses the client, but the test had to make up its redirect URI.
+    #[error(
+        "{why}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
+    )]
+    Inconclusive { why: String },
+    #[error("it accepts a code that it never issued")]
+    AcceptsUnissuedCode,
+}
+
 /// The time and the result of a discovery of the provider.
-type Discovery = (Instant, Result<Arc<Provider>, String>);
+type Discovery = (Instant, Result<Arc<Provider>, Arc<ProviderError>>);
 
 /// Signs users in through the OpenID provider, and monitors that provider.
 pub struct SignOn {
@@ -150,10 +169,11 @@ impl SignOn {
             .collect()
     }
 
-    async fn discover(&self) -> Result<Arc<Provider>, String> {
+    async fn discover(&self) -> Result<Arc<Provider>, Arc<ProviderError>> {
         let provider = Box::pin(Provider::discover(self.configuration.now()))
             .await
-            .map(Arc::new);
+            .map(Arc::new)
+            .map_err(Arc::new);
         *self.last_discovery.lock() = Some((time::mono(), provider.clone()));
         provider
     }
@@ -178,7 +198,7 @@ impl SignOn {
         };
 
         provider
-            .map_err(Failure::Provider)
+            .map_err(Failure::from)
             .and_then(|it| it.sign_in_url(flow))
             .map_err(|failure| self.report_failure(failure))
     }
@@ -283,7 +303,7 @@ impl SignOn {
         };
 
         // Each sign-in reads the keys, so a new one works at once and a withdrawn one does not.
-        let provider = self.discover().await.map_err(Failure::Provider)?;
+        let provider = self.discover().await?;
         // Checking the issuer prevents mix-up attacks (RFC 9207).
         if params
             .issuer
@@ -411,47 +431,44 @@ impl SignOn {
         Ok(())
     }
 
-    /// Tests the settings by redeeming a code that cannot exist. This reveals a refused client,
-    /// because a provider checks the client before the code (RFC 6749, 4.1.3).
-    pub async fn test(&self) -> Result<String, String> {
-        let last_callback = self.last_callback.lock().clone();
-        let mut is_conclusive = true;
-
-        let tested = async {
-            let mut flow = Flow::new("https://localhost", "").map_err(|error| error.to_string())?;
-            if let Some(callback) = &last_callback {
-                flow.callback.clone_from(callback);
-            }
-            let provider = self.discover().await?;
-            let warning = match &provider.options.claim {
-                claim if sign_on::is_editable(claim) => {
-                    format!(". Make sure that people cannot edit their `{claim}`")
-                }
-                _ => String::new(),
-            };
-
-            match provider.redeem(&flow, "ringfort-test").await {
-                Err(Failure::Refused(_)) => Ok(format!(
-                    "it reads the provider's keys, and the provider does not refuse the client{warning}"
-                )),
-                Err(Failure::UnauthorizedClient(why)) if last_callback.is_none() => {
-                    is_conclusive = false;
-                    Err(format!(
-                        "{why}. If they are right, it may refuse the test's redirect URI; sign in once on this machine"
-                    ))
-                }
-                Err(Failure::Provider(why) | Failure::UnauthorizedClient(why)) => Err(why),
-                Ok(_) => Err("it accepts a code that it never issued".to_owned()),
-            }
-        };
-
-        let tested = Box::pin(tested).await;
-        self.set_provider_failure(if is_conclusive {
-            tested.clone().err()
-        } else {
-            None
+    /// Tests the settings, and raises or clears the provider's alarm by the result.
+    pub async fn test(&self) -> Result<String, SignOnTestError> {
+        let tested = Box::pin(self.redeem_unissued_code()).await;
+        self.set_provider_failure(match &tested {
+            Ok(_) | Err(SignOnTestError::Inconclusive { .. }) => None,
+            Err(error) => Some(error.to_string()),
         });
         tested
+    }
+
+    /// Redeems a code that cannot exist. This reveals a refused client, because a provider checks
+    /// the client before the code (RFC 6749, 4.1.3).
+    async fn redeem_unissued_code(&self) -> Result<String, SignOnTestError> {
+        let last_callback = self.last_callback.lock().clone();
+        let mut flow = Flow::new("https://localhost", "")?;
+        if let Some(callback) = &last_callback {
+            flow.callback.clone_from(callback);
+        }
+        let provider = self.discover().await?;
+        let warning = match &provider.options.claim {
+            claim if sign_on::is_editable(claim) => {
+                format!(". Make sure that people cannot edit their `{claim}`")
+            }
+            _ => String::new(),
+        };
+
+        match provider.redeem(&flow, "ringfort-test").await {
+            Err(Failure::Refused(_)) => Ok(format!(
+                "it reads the provider's keys, and the provider does not refuse the client{warning}"
+            )),
+            Err(Failure::UnauthorizedClient(why)) if last_callback.is_none() => {
+                Err(SignOnTestError::Inconclusive { why })
+            }
+            Err(Failure::Provider(why) | Failure::UnauthorizedClient(why)) => {
+                Err(SignOnTestError::TokenEndpoint { why })
+            }
+            Ok(_) => Err(SignOnTestError::AcceptsUnissuedCode),
+        }
     }
 
     /// Checks the provider periodically, to detect a failure before somebody needs to sign in, and
@@ -470,8 +487,8 @@ impl SignOn {
                 self.set_provider_failure(None);
             } else if self.failure.lock().is_some() {
                 let _already_recorded = self.test().await;
-            } else if let Err(why) = self.discover().await {
-                self.set_provider_failure(Some(why));
+            } else if let Err(error) = self.discover().await {
+                self.set_provider_failure(Some(error.to_string()));
             }
 
             let [interval_while_working, interval_while_failing] = CHECK_EVERY;

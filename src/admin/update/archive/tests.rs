@@ -8,7 +8,7 @@ use std::process::Command;
 use zipsign_api::SigningKey;
 use zipsign_api::sign::copy_and_sign_tar;
 
-use super::unpack;
+use super::{ReleaseError, unpack};
 use ringfort_runtime::program::TARGET;
 
 const KEY: [u8; 32] = [7; 32];
@@ -37,7 +37,7 @@ fn signed(dir: &Path, name: &str, context: &str) -> Vec<u8> {
     fs::read(dir.join("signed")).unwrap()
 }
 
-fn taken(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, String> {
+fn taken(bytes: &[u8], keys: &[[u8; 32]]) -> Result<String, ReleaseError> {
     let dir = tempfile::tempdir().unwrap();
     let upload = dir.path().join("release (1).gz");
     fs::write(&upload, bytes).unwrap();
@@ -56,13 +56,10 @@ fn only_a_whole_signed_release_for_this_machine_is_taken() {
     let other = [SigningKey::from_bytes(&[8; 32]).verifying_key().to_bytes()];
     let name = format!("ringfort-0.9.1-{TARGET}");
     let release = signed(dir.path(), &name, &format!("{name}.tar.gz"));
-    assert_eq!(taken(&release, &trusted), Ok("0.9.1".to_owned()));
-    assert_eq!(
-        taken(&release, &[other[0], trusted[0]]),
-        Ok("0.9.1".to_owned())
-    );
+    assert_eq!(taken(&release, &trusted).unwrap(), "0.9.1");
+    assert_eq!(taken(&release, &[other[0], trusted[0]]).unwrap(), "0.9.1");
     let refused = |bytes: &[u8], keys: &[[u8; 32]], why: &str| {
-        let reason = taken(bytes, keys).unwrap_err();
+        let reason = taken(bytes, keys).unwrap_err().to_string();
         assert!(reason.contains(why), "{reason}");
     };
     refused(&release, &[], "trusts no key");

@@ -3,7 +3,6 @@
 //! errors.
 
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,17 +17,19 @@ use openidconnect::{
     AsyncHttpClient, AuthType, AuthorizationCode, ClientId, ClientSecret, CsrfToken,
     DiscoveryError, EmptyAdditionalClaims, EndpointMaybeSet, EndpointNotSet, EndpointSet,
     HttpRequest, HttpResponse, IssuerUrl, JwsSigningAlgorithm, Nonce, PkceCodeChallenge,
-    PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, StandardErrorResponse, http,
+    PkceCodeVerifier, RedirectUrl, RequestTokenError, Scope, StandardErrorResponse, http, url,
 };
 use serde_json::Value;
 use tokio::time::timeout;
 
 use super::Flow;
-use super::tokens::{IdToken, Tokens};
-use ringfort_net::call::Endpoint;
+use super::tokens::{IdToken, TokenError, Tokens};
+use ringfort_net::call::{Endpoint, EndpointError, RequestError};
+use ringfort_net::client::BodyError;
 use ringfort_proto::access::sign_on::{self, NoGroups};
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::settings::Settings;
+use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::settings::mail::one_line;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
@@ -71,6 +72,59 @@ pub(super) enum Failure {
     Refused(String),
 }
 
+/// Why a request to the provider, or its discovery, fails.
+#[derive(Debug, thiserror::Error)]
+pub enum ProviderError {
+    #[error("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")]
+    NotConfigured,
+    #[error("`oidc_issuer`: {0}")]
+    InvalidIssuer(#[source] url::ParseError),
+    #[error("{address} has no HTTPS")]
+    NoHttps { address: String },
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    #[error(transparent)]
+    Connect(#[from] CallError),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error("it does not answer in {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error("its answer has more than 1 MiB")]
+    ResponseTooLarge,
+    #[error("`oidc_issuer` must be exactly the provider's own name: {name:.400}")]
+    IssuerMismatch { name: String },
+    #[error("it answers {status} and no description; check `oidc_issuer`")]
+    NoMetadata { status: http::StatusCode },
+    #[error(
+        "its description or its keys cannot be read; check `oidc_issuer`, and that it has a signing key"
+    )]
+    MalformedMetadata,
+    #[error("it publishes no signing key; give this client one at the provider")]
+    NoSigningKey,
+}
+
+impl From<Arc<ProviderError>> for Failure {
+    fn from(error: Arc<ProviderError>) -> Self {
+        Self::Provider(error.to_string())
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum UserInfoError {
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Provider(#[from] ProviderError),
+    #[error("it responds with {status}")]
+    Status { status: http::StatusCode },
+    #[error("its response is not JSON; the provider must not sign it")]
+    NotJson(#[from] serde_json::Error),
+    #[error("it describes another subject")]
+    OtherSubject,
+}
+
 /// The provider as it describes itself at one moment, with its keys.
 pub(super) struct Provider {
     http_client: HttpClient,
@@ -82,16 +136,18 @@ pub(super) struct Provider {
 struct HttpClient(Arc<Settings>);
 
 impl HttpClient {
-    fn endpoint(&self, url: &str) -> Result<Endpoint, String> {
+    fn endpoint(&self, url: &str) -> Result<Endpoint, ProviderError> {
         let endpoint = Endpoint::new(url, &self.0.may_call)?;
         if endpoint.is_tls || endpoint.is_loopback() {
             Ok(endpoint)
         } else {
-            Err(format!("{} has no HTTPS", endpoint.address()))
+            Err(ProviderError::NoHttps {
+                address: endpoint.address(),
+            })
         }
     }
 
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, String> {
+    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, ProviderError> {
         let (head, body) = request.into_parts();
         let mut endpoint = self.endpoint(&head.uri.to_string())?;
         let stream = self.0.configured().calls.connect(&mut endpoint).await?;
@@ -110,7 +166,7 @@ impl HttpClient {
         while let Some(piece) = response.next_chunk().await? {
             body.extend_from_slice(&piece);
             if body.len() > RESPONSE_BYTES_MAX {
-                return Err("its answer has more than 1 MiB".to_owned());
+                return Err(ProviderError::ResponseTooLarge);
             }
         }
         Ok(HttpResponse::from_parts(response.head, body))
@@ -118,16 +174,14 @@ impl HttpClient {
 }
 
 impl<'c> AsyncHttpClient<'c> for HttpClient {
-    type Error = io::Error;
-    type Future = BoxFuture<'c, io::Result<HttpResponse>>;
+    type Error = ProviderError;
+    type Future = BoxFuture<'c, Result<HttpResponse, ProviderError>>;
 
     fn call(&'c self, request: HttpRequest) -> Self::Future {
-        let timed_out = |_| Err(format!("it does not answer in {} s", TIMEOUT.as_secs()));
         Box::pin(async move {
             timeout(TIMEOUT, self.exchange(request))
                 .await
-                .unwrap_or_else(timed_out)
-                .map_err(io::Error::other)
+                .map_err(|_elapsed| ProviderError::Timeout)?
         })
     }
 }
@@ -137,38 +191,32 @@ impl Provider {
         clippy::wildcard_enum_match_arm,
         reason = "the library may add variants"
     )]
-    pub(super) async fn discover(settings: Arc<Settings>) -> Result<Self, String> {
+    pub(super) async fn discover(settings: Arc<Settings>) -> Result<Self, ProviderError> {
         let options = settings
             .sign_on
             .clone()
-            .ok_or("`oidc_issuer`, `oidc_client` and `oidc_scopes` are not all set")?;
-        let issuer = IssuerUrl::new(options.issuer.clone())
-            .map_err(|error| format!("`oidc_issuer`: {error}"))?;
+            .ok_or(ProviderError::NotConfigured)?;
+        let issuer =
+            IssuerUrl::new(options.issuer.clone()).map_err(ProviderError::InvalidIssuer)?;
 
         let http_client = HttpClient(settings);
-        let metadata = CoreProviderMetadata::discover_async(issuer, &http_client).await.map_err(|error| match error {
-            DiscoveryError::Request(error) => error.to_string(),
-            DiscoveryError::Validation(why) => {
-                format!(
-                    "`oidc_issuer` must be exactly the provider's own name: {:.400}",
-                    why.split('`').nth(1).unwrap_or(&why)
-                )
-            }
-            DiscoveryError::Response(status, ..) => {
-                format!("it answers {status} and no description; check `oidc_issuer`")
-            }
-            _ => "its description or its keys cannot be read; check `oidc_issuer`, and that it has a signing key"
-                .to_owned(),
-        })?;
+        let metadata = CoreProviderMetadata::discover_async(issuer, &http_client)
+            .await
+            .map_err(|error| match error {
+                DiscoveryError::Request(error) => error,
+                DiscoveryError::Validation(why) => ProviderError::IssuerMismatch {
+                    name: why.split('`').nth(1).unwrap_or(&why).to_owned(),
+                },
+                DiscoveryError::Response(status, ..) => ProviderError::NoMetadata { status },
+                _ => ProviderError::MalformedMetadata,
+            })?;
 
         let uses_secret = metadata
             .id_token_signing_alg_values_supported()
             .iter()
             .any(|alg| alg.uses_shared_secret());
         if metadata.jwks().keys().is_empty() && !uses_secret {
-            return Err(
-                "it publishes no signing key; give this client one at the provider".to_owned(),
-            );
+            return Err(ProviderError::NoSigningKey);
         }
         Ok(Self {
             http_client,
@@ -313,13 +361,14 @@ impl Provider {
     pub(super) async fn identify(&self, flow: &Flow, code: &str) -> Result<Person, Failure> {
         let tokens = self.redeem(flow, code).await?;
 
-        let refused = |why: String| {
+        let refused = |error: TokenError| {
+            let why = error.to_string();
             Failure::Refused(format!("the provider's ID token is refused: {why:.400}"))
         };
         let token = tokens
             .id_token
             .as_deref()
-            .ok_or_else(|| refused("there is none".to_owned()))?;
+            .ok_or_else(|| refused(TokenError::Missing))?;
 
         let [_, nonce, _] = flow.proofs();
         let verified = IdToken::parse(token)
@@ -333,7 +382,8 @@ impl Provider {
         if lacks_groups || may_be_unverified || sign_on::name_among(&claim_sets).is_none() {
             match self.user_info(&tokens, &subject).await {
                 Ok(claims) => claim_sets.extend(claims),
-                Err(why) if lacks_groups || may_be_unverified => {
+                Err(error) if lacks_groups || may_be_unverified => {
+                    let why = error.to_string();
                     let claim = if lacks_groups {
                         claim
                     } else {
@@ -343,8 +393,8 @@ impl Provider {
                         "the provider's user info fails: {why:.400}; it is asked because the ID token has no claim `{claim}`"
                     )));
                 }
-                Err(why) => tracing::info!(
-                    why,
+                Err(error) => tracing::info!(
+                    why = error.to_string(),
                     "a user is named after its subject, because the user info fails"
                 ),
             }
@@ -363,7 +413,11 @@ impl Provider {
     /// Fetches the claims of the user info endpoint. By the standard, the code flow gives most
     /// claims only there (OpenID Connect Core, 5.4). Returns `None` if the provider has no such
     /// endpoint.
-    async fn user_info(&self, tokens: &Tokens, subject: &str) -> Result<Option<Value>, String> {
+    async fn user_info(
+        &self,
+        tokens: &Tokens,
+        subject: &str,
+    ) -> Result<Option<Value>, UserInfoError> {
         let Some(url) = self.metadata.userinfo_endpoint() else {
             return Ok(None);
         };
@@ -373,21 +427,18 @@ impl Provider {
                 "authorization",
                 format!("Bearer {}", tokens.access_token.secret()),
             )
-            .body(Vec::new());
+            .body(Vec::new())?;
 
-        let response = self
-            .http_client
-            .call(request.map_err(|error| error.to_string())?)
-            .await
-            .map_err(|error| error.to_string())?;
+        let response = self.http_client.call(request).await?;
         if response.status() != http::StatusCode::OK {
-            return Err(format!("it responds with {}", response.status()));
+            return Err(UserInfoError::Status {
+                status: response.status(),
+            });
         }
 
-        let claims: Value = serde_json::from_slice(response.body())
-            .map_err(|_other| "its response is not JSON; the provider must not sign it")?;
+        let claims: Value = serde_json::from_slice(response.body())?;
         if claims.get("sub").is_none_or(|sub| sub != subject) {
-            return Err("it describes another subject".to_owned());
+            return Err(UserInfoError::OtherSubject);
         }
         Ok(Some(claims))
     }

@@ -23,6 +23,31 @@ use ringfort_runtime::settings::sign_on::SignOnOptions;
 
 const PROOF_CLAIMS: [&str; 7] = ["iss", "sub", "aud", "azp", "exp", "iat", "nonce"];
 
+/// Why an ID token is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum TokenError {
+    #[error("there is none")]
+    Missing,
+    #[error("it is no signed JWT; the provider must not encrypt it")]
+    Malformed,
+    #[error("its header names no known algorithm")]
+    UnknownAlgorithm,
+    #[error("a required claim is missing or malformed; {0}")]
+    MalformedClaim(#[source] serde_json::Error),
+    #[error("it is unsigned, or the provider does not list its algorithm")]
+    UnlistedAlgorithm,
+    #[error("Signature verification failed")]
+    BadSignature,
+    #[error("{0}; `oidc_audiences` lists those that may stand beside the client")]
+    WrongAudience(#[source] ClaimsVerificationError),
+    #[error(transparent)]
+    InvalidClaim(ClaimsVerificationError),
+    #[error("it was issued to another client")]
+    OtherClient,
+    #[error("its subject is empty")]
+    EmptySubject,
+}
+
 /// What a sign-in needs from the token endpoint. Other fields may have any type.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Tokens {
@@ -88,11 +113,10 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 }
 
 impl<'t> IdToken<'t> {
-    pub fn parse(text: &'t str) -> Result<Self, String> {
-        const MALFORMED: &str = "it is no signed JWT; the provider must not encrypt it";
-        let (signed, signature) = text.rsplit_once('.').ok_or(MALFORMED)?;
-        let (header, payload) = signed.split_once('.').ok_or(MALFORMED)?;
-        let claims: Map<String, Value> = decode(payload).ok_or(MALFORMED)?;
+    pub fn parse(text: &'t str) -> Result<Self, TokenError> {
+        let (signed, signature) = text.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, payload) = signed.split_once('.').ok_or(TokenError::Malformed)?;
+        let claims: Map<String, Value> = decode(payload).ok_or(TokenError::Malformed)?;
 
         let kept = Value::from_iter(
             PROOF_CLAIMS
@@ -105,12 +129,11 @@ impl<'t> IdToken<'t> {
         )
         .parse();
         Ok(Self {
-            header: decode(header).ok_or("its header names no known algorithm")?,
+            header: decode(header).ok_or(TokenError::UnknownAlgorithm)?,
             signed,
-            signature: codec::from_base64url(signature).ok_or(MALFORMED)?,
+            signature: codec::from_base64url(signature).ok_or(TokenError::Malformed)?,
             claims,
-            proof: proof
-                .map_err(|error| format!("a required claim is missing or malformed; {error}"))?,
+            proof: proof.map_err(TokenError::MalformedClaim)?,
         })
     }
 
@@ -120,7 +143,7 @@ impl<'t> IdToken<'t> {
         provider: &CoreProviderMetadata,
         options: &SignOnOptions,
         nonce: &Nonce,
-    ) -> Result<(String, Value), String> {
+    ) -> Result<(String, Value), TokenError> {
         self.verify_signature(provider, options)?;
 
         let client = ClientId::new(options.client.clone());
@@ -132,15 +155,11 @@ impl<'t> IdToken<'t> {
         .insecure_disable_signature_check()
         .set_other_audience_verifier_fn(|audience| options.audiences.contains(audience));
         let proof = self.proof.claims(&verifier, nonce).map_err(|error| {
-            let is_audience = matches!(error, ClaimsVerificationError::InvalidAudience(_));
-            format!(
-                "{error}{}",
-                if is_audience {
-                    "; `oidc_audiences` lists those that may stand beside the client"
-                } else {
-                    ""
-                }
-            )
+            if matches!(error, ClaimsVerificationError::InvalidAudience(_)) {
+                TokenError::WrongAudience(error)
+            } else {
+                TokenError::InvalidClaim(error)
+            }
         })?;
 
         // The library leaves this check to its caller.
@@ -148,10 +167,10 @@ impl<'t> IdToken<'t> {
             .authorized_party()
             .is_some_and(|party| **party != options.client)
         {
-            return Err("it was issued to another client".to_owned());
+            return Err(TokenError::OtherClient);
         }
         if proof.subject().is_empty() {
-            return Err("its subject is empty".to_owned());
+            return Err(TokenError::EmptySubject);
         }
         Ok((proof.subject().to_string(), self.claims.into()))
     }
@@ -160,14 +179,14 @@ impl<'t> IdToken<'t> {
         &self,
         provider: &CoreProviderMetadata,
         options: &SignOnOptions,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), TokenError> {
         let Header { alg, kid } = &self.header;
         if *alg == CoreJwsSigningAlgorithm::None
             || !provider
                 .id_token_signing_alg_values_supported()
                 .contains(alg)
         {
-            return Err("it is unsigned, or the provider does not list its algorithm");
+            return Err(TokenError::UnlistedAlgorithm);
         }
 
         let is_signed_by = |key: &CoreJsonWebKey| {
@@ -189,7 +208,7 @@ impl<'t> IdToken<'t> {
         if is_valid {
             Ok(())
         } else {
-            Err("Signature verification failed")
+            Err(TokenError::BadSignature)
         }
     }
 }

@@ -1,0 +1,46 @@
+//! The errors of collecting and packing a bundle.
+
+use std::io;
+
+use zip::result::ZipError;
+
+use super::PART_TIMEOUT;
+use super::sealed::EncryptError;
+use ringfort_observe::logline::filter::SearchError;
+use ringfort_runtime::error::NodeError;
+
+/// Why a bundle lacks one of its documents.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CollectError {
+    #[error("no answer within {} s", PART_TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    Search(#[from] SearchError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+}
+
+/// Why no bundle is made from the collected documents.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PackError {
+    #[error("{path} would contain {what}, so no bundle was made; tell your vendor")]
+    Secret { path: String, what: String },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Report(#[from] askama::Error),
+    #[error(transparent)]
+    Zip(#[from] ZipError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Encrypt(#[from] EncryptError),
+}
+
+impl From<PackError> for NodeError {
+    fn from(error: PackError) -> Self {
+        Self::Unsuitable(error.to_string())
+    }
+}
