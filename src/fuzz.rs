@@ -345,8 +345,10 @@ pub fn routes(bytes: &[u8]) {
         return;
     };
     assert_eq!(
-        Table::parse(table.text().as_bytes()).map(|read| read.text()),
-        Ok(table.text())
+        Table::parse(table.text().as_bytes())
+            .ok()
+            .map(|read| read.text()),
+        Some(table.text())
     );
 
     let sent = String::from_utf8_lossy(path);

@@ -77,12 +77,15 @@ pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Pro
         .to_ascii_lowercase();
     let patch = match media_type.as_str() {
         MERGE_PATCH => Patch::of_merge_patch(body),
-        "application/json-patch+json" => Err(format!(
-            "JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}"
-        )),
+        "application/json-patch+json" => {
+            let reason =
+                format!("JSON Patch (RFC 6902) is not supported; send operations or {MERGE_PATCH}");
+            return Err(NodeError::BadPatch(reason).into());
+        }
         _ => Patch::of_operations(body),
     };
-    Ok(Action::Patch(patch.map_err(NodeError::BadPatch)?))
+    let patch = patch.map_err(|error| NodeError::BadPatch(error.to_string()))?;
+    Ok(Action::Patch(patch))
 }
 
 async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {

@@ -2,6 +2,7 @@
 //! admin sets its address and secret, and the machine owner allows its host. The app never sees the
 //! secret.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -143,7 +144,7 @@ impl Servers {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
         Endpoint::new(&url, &self.configuration.now().may_call)
-            .map_err(|why| invalid_field("url", &why))?;
+            .map_err(|why| invalid_field("url", &why.to_string()))?;
 
         if header.is_some() && secret.is_none() {
             return Err(invalid_field("header", "give the secret with it"));
@@ -450,13 +451,13 @@ impl Servers {
             .map(|(name, value)| (name.as_str(), value.clone()))
             .collect();
         let mut upstream = endpoint
-            .exchange(stream, method, &headers, body)
+            .request(stream, method, &headers, body)
             .await
             .map_err(|error| {
-                if error.may_have_arrived {
-                    incomplete_response(error.text)
+                if error.may_have_arrived() {
+                    incomplete_response(error)
                 } else {
-                    unavailable(error.text)
+                    unavailable(error)
                 }
             })?;
 
@@ -519,8 +520,8 @@ fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
     )
 }
 
-fn unavailable(why: String) -> FetchError {
-    (503, "server_unavailable", why)
+fn unavailable(why: impl Display) -> FetchError {
+    (503, "server_unavailable", why.to_string())
 }
 
 fn timed_out(limit: Duration) -> FetchError {
@@ -530,8 +531,8 @@ fn timed_out(limit: Duration) -> FetchError {
     ))
 }
 
-fn incomplete_response(why: String) -> FetchError {
-    (504, "server_unfinished", why)
+fn incomplete_response(why: impl Display) -> FetchError {
+    (504, "server_unfinished", why.to_string())
 }
 
 /// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server

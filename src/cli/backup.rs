@@ -148,7 +148,8 @@ fn open_decrypted(
         )
     };
     let decrypt = |source: Source| {
-        encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad_data)
+        encryption::decrypting_reader(source.reader, key.as_deref())
+            .map_err(|error| bad_data(error.to_string()))
     };
 
     let source = Source::open(file).map_err(|mut failure| {

@@ -448,7 +448,7 @@ fn read_plain(
     let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
     if !is_plain && let Some(key) = key {
         bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes)
-            .map_err(&bad_data)?;
+            .map_err(|error| bad_data(error.to_string()))?;
     }
     if bytes.starts_with(b"age-encryption.org") {
         return Err(bad_data("it is encrypted; give --key FILE".to_owned()));

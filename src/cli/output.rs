@@ -23,10 +23,10 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+    pub fn new(exit: Exit, message: impl std::fmt::Display) -> Self {
         Self {
             exit,
-            message: message.into(),
+            message: message.to_string(),
             code: None,
         }
     }

@@ -239,7 +239,7 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
 
     // Send the keys themselves, because the service may not be allowed to read this user's files.
     if key == "update_keys" {
-        release_keys::inline(&value).map_err(bad)
+        release_keys::inline(&value).map_err(|error| bad(error.to_string()))
     } else {
         Ok(value)
     }

@@ -184,7 +184,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
         };
         let fetched = vendor
             .fetch_newest_release("", channel, None)
-            .map_err(NodeError::Unsuitable)?;
+            .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
 
         let Some(mut file) = fetched else {
             return Ok(None);

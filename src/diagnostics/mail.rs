@@ -154,7 +154,7 @@ impl Mailer {
             )
             .await
             .map(drop)
-            .map_err(NodeError::Unsuitable)
+            .map_err(|error| NodeError::Unsuitable(error.to_string()))
     }
 
     /// Mails a bundle: its findings as text, and the file in as many mails as it needs. With

@@ -453,7 +453,9 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 /// The refusal for a device that is not admitted.
 pub fn device_refusal(node: &Node, reason: AdmissionError) -> Problem {
     match reason {
-        AdmissionError::Invalid(reason) => reject_credential(node, BadToken::Unknown, &reason),
+        AdmissionError::Invalid(reason) => {
+            reject_credential(node, BadToken::Unknown, &reason.to_string())
+        }
         AdmissionError::Blocked => Problem::new(
             StatusCode::UNAUTHORIZED,
             "device_blocked",

@@ -414,11 +414,11 @@ impl Hub {
                 client
                     .download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data)
                     .map(Some)
-                    .map_err(|error| error.to_string())
+                    .map_err(Into::into)
             }),
             (None, None, Some(list)) => Box::new(move |data: &Path| {
                 list.fetch_newest_release(release::own(), Channel::Stable, Some(data))
-                    .map_err(|error| error.to_string())
+                    .map_err(Into::into)
             }),
             _ => return Err(withdrawn()),
         };

@@ -462,7 +462,7 @@ impl Node {
             DiagnosisQuery::Test(group) => answer(&self.trials.test_locally(&group).await),
             DiagnosisQuery::Restart => match self.restarts.restart_on_request().await {
                 Ok(()) => answer(&()),
-                Err(reason) => DiagnosisResponse::Refused(reason),
+                Err(reason) => DiagnosisResponse::Refused(reason.to_string()),
             },
         }
     }

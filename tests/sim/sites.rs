@@ -284,7 +284,11 @@ impl World<'_> {
                 return Ok(());
             }
         };
-        for (wanted, object) in Frame::<Parcel>::decode(&bytes)?.body.objects {
+        for (wanted, object) in Frame::<Parcel>::decode(&bytes)
+            .map_err(|error| error.to_string())?
+            .body
+            .objects
+        {
             let (name, known) = known
                 .iter()
                 .find(|(name, _)| site::is_named(&wanted, **name))

@@ -38,7 +38,7 @@ const ESBUILD_OPTIONS: [&str; 10] = [
 ];
 const INLINE_SOURCE_MAP_PREFIX: &str = "\n//# sourceMappingURL=data:application/json";
 
-fn bad_data(reason: impl Into<String>) -> Failure {
+fn bad_data(reason: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::BadData, reason)
 }
 

@@ -144,7 +144,9 @@ pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
 
     let (restored, failure) = match detached {
         Some(DetachedRestore::Ended(Ok(report))) => (Some(report), None),
-        Some(DetachedRestore::Ended(Err(error))) => (None, Some(advice::sentence(&error))),
+        Some(DetachedRestore::Ended(Err(error))) => {
+            (None, Some(advice::sentence(&error.to_string())))
+        }
         Some(DetachedRestore::Running) | None => (None, None),
     };
 

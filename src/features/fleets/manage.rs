@@ -213,7 +213,7 @@ impl Fleets {
         let definition = document.parse()?;
         definition
             .check()
-            .map_err(|reason| Reason::Invalid.because(reason))?;
+            .map_err(|reason| Reason::Invalid.because(reason.to_string()))?;
         if let Some(volume) = document.volume {
             fleet::check_volume(volume)
                 .map_err(|error| Reason::Invalid.because(error.to_string()))?;
