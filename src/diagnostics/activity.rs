@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::series::{Range, Sample, Sampler, kept};
+use crate::history::series::{Range, Sample, Sampler, kept};
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};

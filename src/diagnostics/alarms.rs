@@ -11,8 +11,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::blackbox::BlackBox;
+use crate::history::series::{Forecast, Sampler};
 use crate::logs::LogCounts;
-use crate::series::{Forecast, Sampler};
 use crate::top_clients::ClientCounter;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_admin::access::refusals::table::RefusalView;

@@ -14,13 +14,11 @@ use parking_lot::Mutex;
 
 pub mod figures;
 pub mod holders;
-pub mod last_minutes;
 
 use tokio::sync::watch;
 
 use crate::logs;
 use crate::logs::Logs;
-use crate::timeline::TIMELINE_DIR;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
@@ -68,6 +66,8 @@ const BOX_LINES_MAX: usize = 4096;
 
 /// The directory of the logs, under the data directory.
 pub const DIR: &str = "blackbox";
+/// The timeline's directory within `blackbox`.
+pub const TIMELINE_DIR: &str = "timeline";
 /// The directory of other nodes' logs, under `blackbox`.
 pub(super) const PEERS_DIR: &str = "peers";
 

@@ -24,22 +24,22 @@ use zip::{CompressionMethod, DateTime, ZipArchive, ZipWriter};
 
 use crate::activity::Activities;
 use crate::alarms::Alarms;
-use crate::blackbox::last_minutes::LastMinutes;
 use crate::bundle::documents::Documents;
 use crate::bundle::error::{CollectError, PackError};
 use crate::bundle::fields::Fields;
 use crate::bundle::findings::Findings;
 use crate::bundle::manifest::{ALL_MACHINES, LOCAL_DISK, Origin, THIS_MACHINE};
 use crate::bundle::names::Names;
-use crate::bundle::secrets::Secrets;
 use crate::crashes::CrashReports;
 use crate::crashes::view::CrashQuery;
-use crate::logs::merged::{LineView, LogQuery, LogSearch};
-use crate::series::{Range, Sample};
+use crate::history::series::{Range, Sample};
+use crate::history::trends::Trends;
+use crate::inside::last_minutes::LastMinutes;
+use crate::log_search::{LineView, LogQuery, LogSearch};
+use crate::secrets::Secrets;
 use crate::status::StatusReporter;
 use crate::summary::Summaries;
 use crate::timeline::{Filter, Timeline};
-use crate::trends::Trends;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{release, schema};
@@ -65,7 +65,6 @@ mod manifest;
 mod names;
 mod report;
 pub mod sealed;
-pub(crate) mod secrets;
 
 /// The one document that lies outside `data/`.
 pub(crate) const SUMMARY: &str = "summary";

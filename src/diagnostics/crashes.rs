@@ -42,6 +42,7 @@ use ringfort_store::crashes::{Crashes, Listing};
 
 pub mod classify;
 pub mod crash_sender;
+mod last_exit;
 pub mod panic_hook;
 pub mod refused_start;
 mod repeated;

@@ -1,5 +1,5 @@
 //! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The
-//! charts, the outcomes and the availability all use this type.
+//! charts ([`series`]), the outcomes ([`trends`]) and the [`availability`] each have one.
 //!
 //! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts
 //! a new history.
@@ -14,15 +14,19 @@ use crate::blackbox;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
+pub mod availability;
+pub mod series;
+pub mod trends;
+
 /// A history that can be saved in a [`HistoryFile`].
-pub(crate) trait Stored: Default + Send + 'static {
+trait Stored: Default + Send + 'static {
     /// Returns `None` while there is nothing to save.
     fn to_bytes(&self) -> Option<Vec<u8>>;
 
     fn from_bytes(bytes: &[u8]) -> Option<Self>;
 }
 
-pub(crate) struct HistoryFile<T> {
+struct HistoryFile<T> {
     path: PathBuf,
     history: Mutex<T>,
     /// This lock is held during a save, so that saves do not overlap.
@@ -31,7 +35,7 @@ pub(crate) struct HistoryFile<T> {
 
 impl<T: Stored> HistoryFile<T> {
     /// Loads the history from its file. This blocks on disk I/O.
-    pub(crate) fn open(data: &Path, name: &str) -> Arc<Self> {
+    fn open(data: &Path, name: &str) -> Arc<Self> {
         let path = data.join(blackbox::DIR).join(name);
         let loaded = fs::read(&path)
             .and_then(|bytes| T::from_bytes(&bytes).ok_or(io::ErrorKind::InvalidData.into()));
@@ -51,13 +55,13 @@ impl<T: Stored> HistoryFile<T> {
         })
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
+    fn lock(&self) -> MutexGuard<'_, T> {
         self.history.lock()
     }
 
     /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns
     /// false if the previous save is still running.
-    pub(crate) fn spawn_save(self: &Arc<Self>) -> bool {
+    fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else {
             return false;
         };
@@ -70,7 +74,7 @@ impl<T: Stored> HistoryFile<T> {
         true
     }
 
-    pub(crate) async fn save(self: &Arc<Self>) {
+    async fn save(self: &Arc<Self>) {
         let _saving = self.saving.lock().await;
         Arc::clone(self).write().await;
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{cgroup, open_files, release, schema, sort, tasks};
 
+pub mod last_minutes;
 pub mod peers;
 
 use schemars::JsonSchema;

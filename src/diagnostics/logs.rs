@@ -35,7 +35,6 @@ use ringfort_store::log_file::read::Reader;
 use ringfort_store::log_file::{Bounds, Mark, Writer};
 
 pub mod layer;
-pub mod merged;
 mod stderr;
 
 /// One node's log takes at most this many bytes. That is a million lines, which last months on an

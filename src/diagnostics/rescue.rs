@@ -12,8 +12,8 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::bundle::Bundle;
 use crate::crashes::view::{CrashQuery, CrashesView};
+use crate::log_search::{LogPage, LogQuery};
 use crate::logs::Logs;
-use crate::logs::merged::{LogPage, LogQuery};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_observe::crash::{CrashId, Report};

@@ -11,9 +11,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
-use crate::availability::Availability;
-use crate::bundle::secrets::Secrets;
 use crate::crashes::CrashReports;
+use crate::history::availability::Availability;
+use crate::secrets::Secrets;
 use crate::verdict::{self, Verdicts};
 use ringfort_admin::update::Updates;
 use ringfort_backup::Backups;

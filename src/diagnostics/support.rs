@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::mail::Mailer;
+use crate::notifications::mail::Mailer;
 use ringfort_base::redact;
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::caller::Caller;

@@ -2,6 +2,7 @@
 //! events stay in memory, and all but the transient kinds also go to disk. A full or slow disk
 //! loses entries and blocks nothing.
 
+pub mod events;
 pub mod files;
 pub(crate) mod suspects;
 
@@ -17,24 +18,22 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
-use crate::blackbox::BlackBox;
-use crate::events::EventId;
-use crate::{crashes, logs};
+use crate::blackbox::{BlackBox, TIMELINE_DIR};
+use crate::logs;
+use crate::timeline::events::EventId;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{SUPERVISOR_TICK, TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX};
+use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX};
 use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
-use ringfort_observe::crash::{Short, UNRECORDED_EXIT_REASON};
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::Record;
 use ringfort_observe::timeline;
 use ringfort_observe::timeline::{Entry, Linked};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::diagnostics::facts::{self, CrashCause, EventFacts};
+use ringfort_proto::diagnostics::facts::{self, EventFacts};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_runtime::cluster::Cluster;
@@ -52,12 +51,6 @@ const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// The limit on entries that wait for the disk. It exceeds what a cluster produces during the
 /// longest disk stall.
 const TIMELINE_QUEUE_MAX: usize = 1000;
-/// How long a starting node waits for its supervisor to report how the previous run ended: a few
-/// supervisor ticks.
-const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
-
-/// The timeline's directory within `blackbox`.
-pub const TIMELINE_DIR: &str = "timeline";
 
 const BOUNDS: Bounds = Bounds {
     segment_bytes: TIMELINE_SEGMENT_BYTES,
@@ -249,17 +242,17 @@ impl MergedTimeline {
 pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
-    pub(crate) black_box: Arc<BlackBox>,
-    pub(crate) sender: mpsc::Sender<Record>,
-    pub(crate) queue: Mutex<Option<mpsc::Receiver<Record>>>,
+    black_box: Arc<BlackBox>,
+    sender: mpsc::Sender<Record>,
+    queue: Mutex<Option<mpsc::Receiver<Record>>>,
     /// The latest events. They serve the event stream, and also timeline requests if the directory
     /// on disk is gone or hidden.
-    pub(crate) recent: Mutex<RecentEvents>,
+    recent: Mutex<RecentEvents>,
     /// Wakes the subscribers of the event stream.
-    pub(crate) last_seq: watch::Sender<u64>,
-    pub(crate) last_stamp: AtomicU64,
+    last_seq: watch::Sender<u64>,
+    last_stamp: AtomicU64,
     /// Entries dropped because the queue was full, since the last entry that was queued.
-    pub(crate) lost: AtomicU64,
+    lost: AtomicU64,
 }
 
 impl Timeline {
@@ -323,7 +316,7 @@ impl Timeline {
 
     /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they
     /// are counted as lost.
-    pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
+    fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.who.node;
         let start = self.start_number();
         let mut recent = self.recent.lock();
@@ -357,62 +350,7 @@ impl Timeline {
         self.last_seq.send_replace(recent.last());
     }
 
-    /// Describes how this node's previous run ended, if it did not stop cleanly.
-    pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
-        let dir = self.dir();
-        let reading = worker::block("reading the timeline", move || {
-            let last = logs::reader(dir).tail(1);
-            last.map_err(|source| NodeError::Io {
-                doing: "reading the timeline",
-                source,
-            })
-        });
-        let lines = reading.await.unwrap_or_default();
-        let last = lines
-            .last()
-            .and_then(|line| Record::parse(&line.bytes))
-            .and_then(Entry::of_record)?;
-        if last.kind == Kind::NodeStopped.name() {
-            return None;
-        }
-
-        let deadline = time::mono() + CRASH_REPORT_WAIT;
-        loop {
-            if let Some(report) = self.fatal_report_since(last.at_ms()).await {
-                return Some((
-                    format!("failed at {}: {}", report.at, report.reason),
-                    report.cause(),
-                ));
-            }
-            if time::mono() >= deadline {
-                let text = format!(
-                    "failed: {UNRECORDED_EXIT_REASON}: it crashed, was killed, lost its power, or could not write to it"
-                );
-                return Some((text, CrashCause::Unrecorded));
-            }
-            // The supervisor may still be writing its crash report.
-            tokio::time::sleep(SUPERVISOR_TICK).await;
-        }
-    }
-
-    /// The last fatal report of this node since `since_ms`.
-    async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
-        let me = self.cluster.who.node;
-        let reports = crashes::list(self.disk.dir())
-            .await
-            .map(|listing| listing.reports)
-            .unwrap_or_default();
-        let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
-        let mut own_reports = reports
-            .into_iter()
-            .rev()
-            .filter(|report| report.node == me && report.fatal);
-        let since = since_ms
-            ..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
-        own_reports.find(|report| since.contains(&at_ms(&report.at)))
-    }
-
-    fn dir(&self) -> PathBuf {
+    pub(crate) fn dir(&self) -> PathBuf {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 

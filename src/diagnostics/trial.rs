@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::contacts::{Contacts, ProbeError};
-use crate::mail::SendError;
-use crate::mail::outbox::Outbox;
-use crate::mail::relay::Relay;
-use crate::snmp::{self, MasterError};
-use crate::syslog;
-use crate::syslog::transport::SyslogError;
+use crate::notifications::mail::SendError;
+use crate::notifications::mail::outbox::Outbox;
+use crate::notifications::mail::relay::Relay;
+use crate::notifications::snmp::{self, MasterError};
+use crate::notifications::syslog;
+use crate::notifications::syslog::transport::SyslogError;
 use ringfort_admin::access::session::sign_on::{SignOn, SignOnTestError};
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;

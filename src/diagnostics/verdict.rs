@@ -8,9 +8,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
-use crate::trends::Trends;
-use crate::trends::snapshot::Snapshot;
-use crate::trends::view::{Impact, LastingChange};
+use crate::history::trends::Trends;
+use crate::history::trends::snapshot::Snapshot;
+use crate::history::trends::view::{Impact, LastingChange};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::Short;

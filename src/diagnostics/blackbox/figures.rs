@@ -9,7 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::blackbox::{BlackBox, LOGS};
-use crate::{logs, series};
+use crate::latency::quantile_us;
+use crate::logs;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
@@ -244,7 +245,7 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         for (count, (before, now)) in latency.iter_mut().zip(pairs) {
             *count = now.saturating_sub(*before);
         }
-        figures.extend(series::quantile_us(&latency, percent).map(|us| (figure, us as f64)));
+        figures.extend(quantile_us(&latency, percent).map(|us| (figure, us as f64)));
     }
 
     let syncs: Vec<u64> = before

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::bundle::names::Names;
-use crate::bundle::secrets;
+use crate::secrets;
 use ringfort_base::redact;
 
 /// Replaces the value of an undeclared field.

@@ -10,7 +10,7 @@ use super::summary::Overview;
 use crate::bundle::error::CollectError;
 use crate::bundle::{Bundle, BundleOptions, SUMMARY, pack_files};
 use crate::crashes::view::CrashQuery;
-use crate::logs::merged::LogQuery;
+use crate::log_search::LogQuery;
 use crate::summary::Summary;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_runtime::error::NodeError;

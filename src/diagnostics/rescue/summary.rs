@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
 use crate::doctor::Check;
-use crate::logs::merged;
-use crate::logs::merged::{LineView, LogPage, LogQuery};
+use crate::log_search::{self, LineView, LogPage, LogQuery};
 use crate::{blackbox, logs};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_SEARCH_BUDGET;
@@ -407,7 +406,7 @@ impl DataLocation {
             lines_max: u32::try_from(query.lines_max).unwrap_or(u32::MAX),
         };
 
-        let found = merged::find(&logs::reader(self.log_dir()), &request);
+        let found = log_search::find(&logs::reader(self.log_dir()), &request);
         let found = found.map_err(|source| {
             if source.kind() == std::io::ErrorKind::InvalidInput {
                 NodeError::Unsuitable(source.to_string())
@@ -466,8 +465,8 @@ mod tests {
 
     use super::{DataLocation, State};
     use crate::doctor::Verdict;
+    use crate::log_search::LogQuery;
     use crate::logs;
-    use crate::logs::merged::LogQuery;
     use ringfort_base::id::NodeId;
     use ringfort_observe::crash::{CrashId, Kind, Report};
     use ringfort_observe::logline::Record;

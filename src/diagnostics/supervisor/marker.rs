@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::blackbox::TIMELINE_DIR;
 use crate::blackbox::figures::FIGURES_DIR;
 use crate::crashes::classify;
-use crate::timeline::TIMELINE_DIR;
 use crate::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time::{self, WallTime};

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{Finding, parse_at};
 use crate::bundle::documents::{Documents, items, list, number, text};
-use crate::trends::view::Impact;
+use crate::history::trends::view::Impact;
 use ringfort_base::{time, units};
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};

@@ -17,13 +17,13 @@ use ringfort_proto::control::difference::private;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::Alarms;
-use crate::availability::Availability;
 use crate::bundle::{Bundle, Bundles};
 use crate::crashes;
-use crate::mail::digests::Digests;
-use crate::mail::ledger::MailLedger;
-use crate::mail::outbox::Outbox;
-use crate::mail::relay::{Failure, Relay};
+use crate::history::availability::Availability;
+use crate::notifications::mail::digests::Digests;
+use crate::notifications::mail::ledger::MailLedger;
+use crate::notifications::mail::outbox::Outbox;
+use crate::notifications::mail::relay::{Failure, Relay};
 use ringfort_observe::alarm::{Alarm, Key};
 use ringfort_observe::crash::Short;
 use ringfort_runtime::app_alarms::AppAlarms;

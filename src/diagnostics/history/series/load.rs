@@ -4,7 +4,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::series::{Range, Sampler};
+use crate::history::series::{Range, Sampler};
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::time::WallTime;
 use ringfort_cluster::handoff::Progress;

@@ -1,6 +1,7 @@
-//! Scans a bundle for secrets before it may leave the site. It searches for every secret that this
-//! machine knows, as plain text, hex, base64 or part of a URL. Text that is shaped like a token is
-//! masked instead, because anybody can make up such text, and that must not stop a bundle.
+//! Scans a bundle or a summary for secrets before it may leave the site. It searches for every
+//! secret that this machine knows, as plain text, hex, base64 or part of a URL. Text that is shaped
+//! like a token is masked instead, because anybody can make up such text, and that must not stop a
+//! bundle.
 
 use std::fs;
 use std::path::Path;

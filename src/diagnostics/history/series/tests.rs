@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Counters, Forecast, OperationSample, Range, Sample, Series, kept};
-use crate::series::{SAMPLES_COARSE, SAMPLES_FINE};
+use crate::history::series::{SAMPLES_COARSE, SAMPLES_FINE};
 use ringfort_base::codec;
 use ringfort_runtime::telemetry::{Operation, Telemetry};
 

@@ -1,5 +1,5 @@
 //! Serves the event stream from the timeline's tail in memory. A restart empties that tail, and
-//! subscribers learn that they missed events. [`watcher`] produces the events.
+//! subscribers learn that they missed events. [`crate::event_watcher`] produces the events.
 
 use std::fmt;
 
@@ -12,8 +12,6 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
-
-pub mod watcher;
 
 /// Identifies an event: `NODE.START.NUMBER`. Each run of each node counts separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,7 +137,7 @@ impl Timeline {
     }
 
     /// Returns how often this node has started, which identifies the current run.
-    pub(crate) fn start_number(&self) -> u64 {
+    pub(super) fn start_number(&self) -> u64 {
         self.cluster.marks.read(|marks| marks.starts)
     }
 }

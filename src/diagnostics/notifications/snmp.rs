@@ -42,7 +42,7 @@ const MESSAGE_BYTES_MAX: usize = 64 * 1024;
 const TEXT_BYTES_MAX: usize = 255;
 const ALARM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
-pub const MIB: &str = include_str!("../../installer/RINGFORT-MIB.txt");
+pub const MIB: &str = include_str!("../../../installer/RINGFORT-MIB.txt");
 
 type Oid = Vec<u32>;
 type ObjectTree = BTreeMap<Oid, Value>;

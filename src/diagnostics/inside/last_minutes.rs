@@ -16,7 +16,7 @@ use crate::blackbox::holders::{BoxesView, StoredBoxView};
 use crate::crashes::CrashReports;
 use crate::crashes::view::CrashView;
 use crate::inside::{Inside, Introspection};
-use crate::logs::merged::{LineView, LogQuery, LogSearch};
+use crate::log_search::{LineView, LogQuery, LogSearch};
 use crate::timeline::{EntryView, Filter, Timeline};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::history::HistoryFile;
+use crate::latency::quantile_us;
 use ringfort_base::busy::Busy;
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::tasks;
@@ -24,9 +25,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::telemetry::{
-    Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry, bucket_floor_us,
-};
+use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry};
 use ringfort_store::partition::open::DiskStore;
 
 /// The number of five-second samples. They cover fifteen minutes and take about 35 KiB.
@@ -174,23 +173,6 @@ impl OperationSample {
             p99_us: quantile_us(&latency, 99).map(saturating_u32),
         }
     }
-}
-
-/// The latency at a percentile, interpolated within its bucket.
-pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Option<u64> {
-    let total: u64 = latency.iter().sum();
-    let rank = (total * percent).div_ceil(100);
-
-    let mut below = 0;
-    for (bucket, count) in latency.iter().enumerate() {
-        if *count > 0 && below + count >= rank {
-            let floor = bucket_floor_us(bucket);
-            let ceiling = bucket_floor_us(bucket + 1);
-            return Some(floor + (ceiling - floor) * (rank - below) / count);
-        }
-        below += count;
-    }
-    None
 }
 
 /// The samples of this node, in one ring buffer for each resolution.

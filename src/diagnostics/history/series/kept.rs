@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::history::Stored;
-use crate::series::{Sample, Series};
+use crate::history::series::{Sample, Series};
 use ringfort_base::codec;
 use ringfort_base::time::WallTime;
 

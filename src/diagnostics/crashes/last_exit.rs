@@ -1,0 +1,78 @@
+//! Finds out how this node's previous run ended, from the last entry of its timeline and the crash
+//! reports since then.
+
+use std::time::Duration;
+
+use crate::timeline::Timeline;
+use crate::{crashes, logs};
+use ringfort_base::limits::SUPERVISOR_TICK;
+use ringfort_base::time::{self, WallTime};
+use ringfort_observe::crash::{Short, UNRECORDED_EXIT_REASON};
+use ringfort_observe::event::Kind;
+use ringfort_observe::logline::Record;
+use ringfort_observe::timeline::Entry;
+use ringfort_proto::diagnostics::dates;
+use ringfort_proto::diagnostics::facts::CrashCause;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+/// How long a starting node waits for its supervisor to report how the previous run ended: a few
+/// supervisor ticks.
+const CRASH_REPORT_WAIT: Duration = Duration::from_secs(1);
+
+impl Timeline {
+    /// Describes how this node's previous run ended, if it did not stop cleanly.
+    pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
+        let dir = self.dir();
+        let reading = worker::block("reading the timeline", move || {
+            let last = logs::reader(dir).tail(1);
+            last.map_err(|source| NodeError::Io {
+                doing: "reading the timeline",
+                source,
+            })
+        });
+        let lines = reading.await.unwrap_or_default();
+        let last = lines
+            .last()
+            .and_then(|line| Record::parse(&line.bytes))
+            .and_then(Entry::of_record)?;
+        if last.kind == Kind::NodeStopped.name() {
+            return None;
+        }
+
+        let deadline = time::mono() + CRASH_REPORT_WAIT;
+        loop {
+            if let Some(report) = self.fatal_report_since(last.at_ms()).await {
+                return Some((
+                    format!("failed at {}: {}", report.at, report.reason),
+                    report.cause(),
+                ));
+            }
+            if time::mono() >= deadline {
+                let text = format!(
+                    "failed: {UNRECORDED_EXIT_REASON}: it crashed, was killed, lost its power, or could not write to it"
+                );
+                return Some((text, CrashCause::Unrecorded));
+            }
+            // The supervisor may still be writing its crash report.
+            tokio::time::sleep(SUPERVISOR_TICK).await;
+        }
+    }
+
+    /// The last fatal report of this node since `since_ms`.
+    async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
+        let me = self.cluster.who.node;
+        let reports = crashes::list(self.disk.dir())
+            .await
+            .map(|listing| listing.reports)
+            .unwrap_or_default();
+        let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
+        let mut own_reports = reports
+            .into_iter()
+            .rev()
+            .filter(|report| report.node == me && report.fatal);
+        let since = since_ms
+            ..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
+        own_reports.find(|report| since.contains(&at_ms(&report.at)))
+    }
+}

@@ -1,0 +1,6 @@
+//! Passes alarms and other news of the cluster to the site's own systems: by [`mail`], to a
+//! [`syslog`] server, and through [`snmp`].
+
+pub mod mail;
+pub mod snmp;
+pub mod syslog;
