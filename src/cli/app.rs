@@ -1,7 +1,6 @@
 //! `ringfort app`: creates, tests, packs, deploys and inspects the cluster's app.
 
 mod objects;
-pub(crate) mod pack;
 mod scaffold;
 mod secrets;
 mod servers;
@@ -9,26 +8,22 @@ mod testing;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::Subcommand;
 use hyper::Method;
-use serde_json::{Value, json};
 
+use crate::app_log::print_logs;
 use crate::client::Client;
+use crate::deploy::send_package;
 use crate::output::{self, Done, Failure, read};
-use crate::prompt;
 use crate::transfer::source::Source;
+use crate::{pack, prompt};
 use ringfort_apps::deploy::Plan;
-use ringfort_apps::log::{Line, LogView};
 use ringfort_apps::package;
 use ringfort_apps::view::{AppMachineStatus, AppStatus, HandlerStats};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
-use ringfort_net::client::full_body;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
-
-const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The subcommands of `ringfort app`.
 #[derive(Subcommand, Debug)]
@@ -289,24 +284,6 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     Ok(bytes)
 }
 
-pub(crate) async fn send_package(
-    client: &Client,
-    method: Method,
-    path: &str,
-    package: &[u8],
-) -> Result<Value, Failure> {
-    client
-        .send(
-            method,
-            path,
-            &[("content-type", "application/gzip")],
-            full_body(package.to_vec()),
-        )
-        .await?
-        .json()
-        .await
-}
-
 fn print_list(heading: &str, items: &[String]) {
     if !items.is_empty() {
         output::line(format_args!("{heading}:\n  {}", items.join("\n  ")));
@@ -464,53 +441,4 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
             .map(servers::describe)
             .collect::<Vec<_>>(),
     );
-}
-
-/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an
-/// entry.
-pub(crate) fn format_log_line(
-    Line {
-        at,
-        machine,
-        version,
-        level,
-        text,
-    }: &Line,
-) -> String {
-    format!(
-        "{at} {machine} {version} {level}: {}",
-        text.replace('\n', "\n  ")
-    )
-}
-
-async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
-    let mut previous = LogView::default();
-    loop {
-        let page: LogView = client
-            .get(&format!("/v1/app/logs?after={}", previous.next))
-            .await?;
-        for unanswered in page
-            .unanswered
-            .iter()
-            .filter(|it| !previous.unanswered.contains(it))
-        {
-            output::note(format_args!(
-                "{} is left out: {}",
-                unanswered.machine, unanswered.why
-            ));
-        }
-        for line in &page.lines {
-            if as_json {
-                output::line(json!(line).to_string());
-            } else {
-                output::line(format_log_line(line));
-            }
-        }
-
-        if !follow {
-            return Ok(());
-        }
-        previous = page;
-        tokio::time::sleep(LOG_POLL_INTERVAL).await;
-    }
 }

@@ -1,7 +1,5 @@
 //! `ringfort backup` saves everything in the cluster as one file, and `ringfort restore` loads it.
 
-pub(crate) mod progress;
-
 use std::io;
 use std::path::{Path, PathBuf};
 

@@ -8,7 +8,7 @@ use ringfort_proto::kv::embed;
 use serde_json::Value;
 
 use crate::client::{Client, escape};
-use crate::fields::{self, FieldCommand};
+use crate::kv::fields::FieldCommand;
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
 use crate::output::{Done, Failure};
@@ -16,6 +16,8 @@ use ringfort_api::topics::AppendResponse;
 use ringfort_base::exit::Exit;
 use ringfort_kv::requests::Receipt;
 use ringfort_net::client::full_body;
+
+pub mod fields;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]
@@ -262,7 +264,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
 }
 
 /// Prints a write receipt. `done` is the past participle of the write, such as `stored`.
-pub(crate) fn print_receipt(receipt: &Value, done: &str, as_json: bool) -> Done {
+fn print_receipt(receipt: &Value, done: &str, as_json: bool) -> Done {
     output::answer(
         receipt,
         as_json,

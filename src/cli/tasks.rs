@@ -10,8 +10,9 @@ use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, transfer};
 use ringfort_api::tasks::{Programs, Tasks};
+use ringfort_features::task_view::{RunView, TaskView};
 use ringfort_features::tasks::ledger::RunsView;
-use ringfort_features::tasks::view::{ProgramView, RunView, TaskView};
+use ringfort_features::tasks::view::ProgramView;
 use ringfort_proto::tasks::definition::Document;
 
 #[derive(Subcommand, Debug)]

@@ -18,9 +18,9 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::backup::progress::with_job_progress;
 use crate::client::{Client, NodeResponse, escape};
 use crate::output::{Done, Failure};
+use crate::transfer::job_progress::with_job_progress;
 use crate::transfer::source::{ImportFile, Source};
 use crate::{client, output};
 use ringfort_base::exit::Exit;
@@ -34,6 +34,7 @@ use ringfort_transfer::export::table::as_formula;
 use ringfort_transfer::import::rows::Format;
 use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 
+mod job_progress;
 pub mod source;
 
 /// The size of one chunk of an upload.
@@ -545,7 +546,7 @@ impl Progress {
         }
     }
 
-    pub(crate) fn show_text(&mut self, text: String) {
+    fn show_text(&mut self, text: String) {
         self.has_text.store(true, Ordering::Relaxed);
         if self.is_due() {
             output::note(&text);

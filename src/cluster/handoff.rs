@@ -30,8 +30,8 @@ use ringfort_proto::kv::object::Stamp;
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
@@ -655,7 +655,7 @@ mod tests {
     use ringfort_proto::control::{ClusterIdentity, Command, State};
     use ringfort_proto::kv::bucket::Definition;
     use ringfort_proto::kv::key::{IndexKey, Key};
-    use ringfort_runtime::cluster::view::View;
+    use ringfort_runtime::control::view::View;
 
     #[test]
     fn a_stalled_handoff_has_no_estimate() {

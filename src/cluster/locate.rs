@@ -6,15 +6,15 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::ring::Ring;
+use crate::ring::{Ring, phase_of};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::{schema, time};
 use ringfort_proto::cluster::ring;
-use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::message::{Holding, Request, Response, Why, WireKey};
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
+use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
@@ -67,14 +67,6 @@ pub struct Held {
     pub size: u64,
     /// The number of readable values: 0 for a deleted or expired key, several for siblings.
     pub values: u32,
-}
-
-pub fn phase_of(assignment: &Assignment) -> &'static str {
-    match &assignment.next {
-        None => "settled",
-        Some(next) if next.reads.is_none() => "both",
-        Some(_) => "read_next",
-    }
 }
 
 impl Ring {

@@ -36,9 +36,10 @@ use ringfort_proto::message::Notice;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::status::{LoadReport, PeerStatuses, drain_of};
+use ringfort_runtime::cluster::status::{LoadReport, drain_of};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::drill::spare;
+use ringfort_runtime::peer_status::PeerStatuses;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::{Runtime, worker};
@@ -46,6 +47,9 @@ use ringfort_runtime::{Runtime, worker};
 /// The number of status changes that are kept for each peer. That covers one night of repeated
 /// failures.
 const STATUS_CHANGES_MAX: usize = 16;
+/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more
+/// often.
+const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Member")]
@@ -125,7 +129,7 @@ pub struct Membership {
     /// The status changes of each peer, oldest first.
     pub(crate) status_history: Mutex<BTreeMap<NodeId, VecDeque<StatusChange>>>,
     /// Ids that two machines use, and when that was last seen.
-    pub(crate) twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
+    twins: Mutex<BTreeMap<NodeId, (Instant, DuplicateNode)>>,
     /// The addresses that this node announces.
     pub(crate) announced_addresses: Mutex<Vec<String>>,
     pub(crate) lateness: Mutex<Lateness>,
@@ -168,7 +172,7 @@ impl Membership {
             cluster: self.cluster.who.cluster,
             node: self.cluster.who.node,
             start,
-            seed: ringfort_runtime::cluster::view::draw(),
+            seed: ringfort_runtime::random::draw(),
         };
         let gossiper = Gossiper {
             detector: Detector::new(setup, SteadyTime::now().as_millis()),
@@ -180,6 +184,28 @@ impl Membership {
             stopping: false,
         };
         gossiper.run(gossip).await;
+    }
+
+    /// Records a duplicate node. Returns false if it is already known.
+    pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
+        let node = match &duplicate {
+            DuplicateNode::Refused { node, .. } => *node,
+            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.cluster.who.node,
+        };
+
+        let mut twins = self.twins.lock();
+        let previous = twins.insert(node, (time::mono(), duplicate));
+        previous.is_none_or(|(seen, _)| seen.elapsed() > DUPLICATE_ALARM_DURATION)
+    }
+
+    /// Returns the duplicate nodes that were seen within `DUPLICATE_ALARM_DURATION`.
+    pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
+        self.twins
+            .lock()
+            .iter()
+            .filter(|(_, (seen, _))| seen.elapsed() <= DUPLICATE_ALARM_DURATION)
+            .map(|(node, (_, duplicate))| (*node, duplicate.clone()))
+            .collect()
     }
 
     /// Returns the status changes of a node that this node saw, latest first.

@@ -1,53 +1,21 @@
-//! Lets the control group and the subsystems send over the connections to other nodes. It also
-//! tracks duplicate nodes.
+//! Lets the control group and the subsystems send over the connections to other nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 
-use crate::members::Membership;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
 use ringfort_control::lane::{Call, LaneError, RaftLane};
 use ringfort_net::peer::round_trips::Pings;
-use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::peer::{CallError, Peers};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire;
 use ringfort_proto::message::Vouched;
-use ringfort_runtime::cluster::view::{NotAnswered, Waiting, Wire};
-use ringfort_runtime::cluster::{Cluster, view};
-
-/// How long the alarm lasts after a duplicate node was last seen. The duplicate redials far more
-/// often.
-const DUPLICATE_ALARM_DURATION: Duration = Duration::from_secs(120);
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting, Wire};
 
 pub type GossipMessage = (NodeId, Vec<u8>);
-
-impl Membership {
-    /// Records a duplicate node. Returns false if it is already known.
-    pub fn record_duplicate_node(&self, duplicate: DuplicateNode) -> bool {
-        let node = match &duplicate {
-            DuplicateNode::Refused { node, .. } => *node,
-            DuplicateNode::Called { .. } | DuplicateNode::Fenced { .. } => self.cluster.who.node,
-        };
-
-        let mut twins = self.twins.lock();
-        let previous = twins.insert(node, (time::mono(), duplicate));
-        previous.is_none_or(|(seen, _)| seen.elapsed() > DUPLICATE_ALARM_DURATION)
-    }
-
-    /// Returns the duplicate nodes that were seen within `DUPLICATE_ALARM_DURATION`.
-    pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
-        self.twins
-            .lock()
-            .iter()
-            .filter(|(_, (seen, _))| seen.elapsed() <= DUPLICATE_ALARM_DURATION)
-            .map(|(node, (_, duplicate))| (*node, duplicate.clone()))
-            .collect()
-    }
-}
 
 /// Adapts the peer transport for the node and the control group.
 pub struct Lanes {
@@ -71,7 +39,7 @@ impl Wire for Lanes {
     fn send_request(
         &self,
         to: NodeId,
-        lane: view::Lane,
+        lane: Lane,
         body: &[u8],
         timeout: Duration,
     ) -> Waiting<Result<Vec<u8>, NotAnswered>> {
@@ -80,8 +48,8 @@ impl Wire for Lanes {
         };
 
         let lane = match lane {
-            view::Lane::Requests => wire::Lane::Requests,
-            view::Lane::Bulk => wire::Lane::Bulk,
+            Lane::Requests => wire::Lane::Requests,
+            Lane::Bulk => wire::Lane::Bulk,
         };
 
         let response = peers.call(to, lane, body, timeout);
@@ -179,7 +147,8 @@ impl RaftLane for Lanes {
     }
 }
 
-/// The peer transport and its incoming gossip, for [`Membership::run`].
+/// The peer transport and its incoming gossip, for
+/// [`Membership::run`](crate::members::Membership::run).
 pub struct GossipTransport {
     /// The transport, or `None` if this node does not listen for peers.
     pub peers: Option<Peers>,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::handoff::Handoff;
-use crate::locate::phase_of;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::{schema, time};
 use ringfort_kv::Keys;
@@ -18,8 +17,8 @@ use ringfort_proto::cluster::ring::health::{Health, PartitionHealth, health_of};
 use ringfort_proto::cluster::ring::layout::{Assignment, Layout, List};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 
 mod arrivals;
@@ -393,6 +392,14 @@ fn count_health(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCount
         }
     }
     any.then_some(counts)
+}
+
+pub(crate) fn phase_of(assignment: &Assignment) -> &'static str {
+    match &assignment.next {
+        None => "settled",
+        Some(next) if next.reads.is_none() => "both",
+        Some(_) => "read_next",
+    }
 }
 
 pub fn phases_of(layout: &Layout) -> Phases {

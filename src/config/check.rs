@@ -7,6 +7,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::disk_share::DiskShare;
+use crate::s3_encryption::S3_ENCRYPTION_METHODS;
 use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
 use ringfort_base::proxy::{self, Proxy};
@@ -357,7 +358,7 @@ pub(super) fn check_s3_word(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_s3_encryption(value: &str) -> Result<(), ValueError> {
-    let is_valid = value.is_empty() || crate::shared::S3_ENCRYPTION_METHODS.contains(&value);
+    let is_valid = value.is_empty() || S3_ENCRYPTION_METHODS.contains(&value);
     is_valid.then_some(()).ok_or(ValueError::S3Encryption)
 }
 

@@ -21,6 +21,7 @@ mod check;
 pub mod disk_share;
 mod keys;
 pub mod lenient;
+pub mod s3_encryption;
 pub mod shared;
 mod text;
 

@@ -21,8 +21,6 @@ pub const BACKUPS_INSIDE: &str = "backups";
 pub const BACKUPS_OFF: &str = "off";
 /// The directory inside the data directory that holds the backups while `backup_dir` is not set.
 pub const DEFAULT_BACKUPS: &str = "default-backups";
-/// The values of `backup_s3_encryption`, as the header `x-amz-server-side-encryption` takes them.
-pub const S3_ENCRYPTION_METHODS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 const PEM: &str = "-----BEGIN";
 
 /// Keys that are set and tested together.

@@ -27,14 +27,16 @@ use crate::log::Log;
 use crate::machine::{Machine, View};
 use crate::match_index::MatchIndexes;
 use crate::message::{Response, Role, Status};
+use crate::random::random_u64;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
+use crate::task::{spawn, spawn_metered};
 use crate::types::{Ballot, EntryId, Members, Types};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE};
 use ringfort_base::time::{self, Uptime};
-use ringfort_base::{exit, rng, tasks};
+use ringfort_base::{exit, tasks};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control::election::ElectionTimer;
 use ringfort_store::journal::writer::OnPoison;
@@ -143,14 +145,6 @@ impl Poison {
 type Metrics = RaftMetrics<u64, EmptyNode>;
 type CoreState = RaftState<u64, EmptyNode, TokioInstant>;
 
-/// Spawns a task that must end with its group or by a deadline.
-pub(crate) fn spawn<T: Send + 'static>(
-    name: &'static str,
-    task: impl Future<Output = T> + Send + 'static,
-) -> tokio::task::JoinHandle<T> {
-    spawn_metered(tasks::once(name, task))
-}
-
 /// Ends the process, because the group cannot work without the task that failed.
 fn exit_after_task_failure(name: &'static str, why: &str) {
     tracing::error!(
@@ -159,20 +153,6 @@ fn exit_after_task_failure(name: &'static str, why: &str) {
         "task {name} failed, and nobody is elected without it; the process ends and starts anew"
     );
     exit::die(Exit::Internal)
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the one place of this layer that spawns"
-)]
-fn spawn_metered<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T> {
-    tokio::spawn(task)
-}
-
-/// Returns a random number for election timeouts and ids.
-pub(crate) fn random_u64() -> u64 {
-    // Without entropy the clock is enough to make nodes differ.
-    rng::nonzero_u64().unwrap_or_else(|_no_entropy| Uptime::now().as_millis())
 }
 
 fn config() -> Config {

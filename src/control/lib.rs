@@ -11,6 +11,8 @@ pub mod log;
 pub mod machine;
 pub mod match_index;
 pub mod message;
+mod random;
 pub mod recover;
 pub mod snapshot;
+mod task;
 pub mod types;

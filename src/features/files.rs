@@ -37,10 +37,10 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 

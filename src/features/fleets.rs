@@ -30,10 +30,11 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::fleets::Lapse;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
-use ringfort_runtime::admission::share::{Owner, Share};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::share::Share;
+use ringfort_runtime::share_owner::Owner;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 

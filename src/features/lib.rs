@@ -14,6 +14,8 @@ pub mod register;
 pub mod sinks;
 pub mod site;
 pub mod sources;
+pub mod task_action;
+pub mod task_view;
 pub mod tasks;
 pub mod topics;
 pub mod watch;

@@ -33,8 +33,8 @@ use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 

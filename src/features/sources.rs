@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 
 use tokio::sync::watch;
 
-use crate::tasks::TaskAction;
+use crate::task_action::TaskAction;
 use ringfort_base::codec;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::{Applied, Command};

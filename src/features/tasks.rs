@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::AppJobs;
 use crate::sources::Sources;
+use crate::task_action::TaskAction;
 use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
@@ -30,9 +31,10 @@ use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Lane, draw};
+use ringfort_runtime::cluster::transport::Lane;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::stopping::Stopping;
 
@@ -67,29 +69,6 @@ pub struct TaskService {
     /// When and why this node last failed to connect to each task's program. A bundle needs this,
     /// because a ledger may quote the program.
     connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TaskAction {
-    Run,
-    Pause,
-    Resume,
-    Remove,
-}
-
-impl TaskAction {
-    /// Parses the last segment of a route.
-    pub fn named(segment: &str) -> Result<Self, NodeError> {
-        match segment {
-            "run" => Ok(Self::Run),
-            "pause" => Ok(Self::Pause),
-            "resume" => Ok(Self::Resume),
-            _ => Err(NodeError::NotFound {
-                what: "action",
-                name: segment.to_owned(),
-            }),
-        }
-    }
 }
 
 fn no_scheduler() -> NodeError {

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use ringfort_proto::watch::topic::{STEP_BACK_MS_MAX, Sequence};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::appended;
 

@@ -11,7 +11,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{Request, Response, Why};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
-use ringfort_runtime::cluster::view::Lane;
+use ringfort_runtime::cluster::transport::Lane;
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::feeds::Polled;
 

@@ -10,7 +10,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, Failure};
-use ringfort_runtime::cluster::view::{View, rule};
+use ringfort_runtime::control::view::{View, rule};
 use ringfort_runtime::error::NodeError;
 
 pub mod absorb;

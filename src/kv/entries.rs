@@ -1,5 +1,5 @@
-//! Creates the entries of change logs, and writes a log's other objects. `features::sinks` reads
-//! them.
+//! Creates the entries of change logs, and knows which logs are full. `features::sinks` reads the
+//! entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,24 +7,13 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use crate::Keys;
-use crate::coordinator::WriteRequest;
-use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time::SteadyTime;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
-use ringfort_proto::change_log::progress::Progress;
-use ringfort_proto::cluster::ring;
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
-use ringfort_runtime::cluster::view::View;
+use ringfort_proto::kv::object::{Content, Object, Sibling};
 use ringfort_runtime::error::NodeError;
-
-/// How long progress records, and so the balance of a sink, are kept.
-const PROGRESS_TTL_MS: u64 = 62 * 86_400_000;
 
 #[derive(Default)]
 pub struct Entries {
@@ -65,7 +54,7 @@ impl Keys {
         }
     }
 
-    fn next_entry(
+    pub(super) fn next_entry(
         &self,
         (log, addressees): (BucketId, Addressees),
         partition: PartitionId,
@@ -116,82 +105,6 @@ impl Keys {
                 ops: Vec::new(),
             }),
         }
-    }
-
-    /// Writes a log entry without a value write, for these sinks of a bucket. Returns when a quorum
-    /// holds it.
-    pub async fn log_for(
-        &self,
-        to: (BucketId, Addressees),
-        bucket: BucketId,
-        change: Change,
-    ) -> Result<(), NodeError> {
-        let id = self.next_entry(
-            to,
-            ring::partition_of(bucket, &change.key.0),
-            change.logged_ms,
-        );
-        self.write_to_log(id.index_key(), change.encode(), None, Context::new())
-            .await
-    }
-
-    /// Calls [`Self::log_for`] for all sinks of a bucket, if it has any. Fails if the log is full.
-    pub async fn log_entry(
-        &self,
-        view: &View,
-        bucket: BucketId,
-        change: Change,
-    ) -> Result<(), NodeError> {
-        let Some(to) = view.log_of(bucket) else {
-            return Ok(());
-        };
-
-        self.check_log_room(to.0)?;
-        self.log_for(to, bucket, change).await
-    }
-
-    /// Writes a progress record that includes the siblings in `replaced`.
-    pub async fn save_progress(
-        &self,
-        segment: Segment,
-        progress: &Progress,
-        replaced: Context,
-    ) -> Result<(), NodeError> {
-        self.write_to_log(
-            segment.index_key(),
-            progress.encode(),
-            Some(PROGRESS_TTL_MS),
-            replaced,
-        )
-        .await
-    }
-
-    async fn write_to_log(
-        &self,
-        key: IndexKey,
-        body: Blob,
-        ttl_ms: Option<u64>,
-        replaced: Context,
-    ) -> Result<(), NodeError> {
-        let update = Update {
-            kind: Kind::Siblings,
-            action: Action::Put {
-                content_type: String::new(),
-                body,
-                ttl_ms,
-            },
-            basis: Basis::Read(Some(replaced)),
-            condition: Condition::None,
-            op: self.0.op_ids.next(),
-            keyed: false,
-            op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
-        };
-
-        let request = WriteRequest {
-            may_repeat: false,
-            ..WriteRequest::new(key, update, None)
-        };
-        self.write(&self.view(), request).await.map(drop)
     }
 }
 

@@ -21,7 +21,7 @@ use ringfort_proto::kv::object::{Action, Object};
 use super::Keys;
 use super::coordinator::read::ReadLevel;
 use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// How long a read waits for a quorum that it does not strictly need.

@@ -22,7 +22,7 @@ use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{
     Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
 };
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Decision, Next, Pending};
 

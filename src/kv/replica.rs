@@ -17,8 +17,8 @@ use ringfort_proto::message::{
     Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey,
 };
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Known, View};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::control::view::{Known, View};
 use ringfort_runtime::peer_error::PeerError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::StoreError;

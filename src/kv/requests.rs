@@ -31,7 +31,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Stamp, Update};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::kv::strong::operation::{self, Operation};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// Generates unique operation ids from a random start and a counter.

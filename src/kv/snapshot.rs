@@ -24,9 +24,11 @@ use ringfort_base::pulse;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::control::State;
 use ringfort_proto::message::{Request, Response, SnapshotRequest, Why};
-use ringfort_runtime::cluster::view::{Lane, View, draw};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 
 /// A node resumes by itself after this time. It is below [`ANSWER_BUDGET`], so that no write fails.

@@ -1,6 +1,7 @@
 //! Builds the subsystems of a node in dependency order.
 
-use crate::open::{NodeOpenError, NodeOptions};
+use crate::error::NodeOpenError;
+use crate::options::NodeOptions;
 use crate::{Node, Parts};
 use ringfort_admin::access::certificate::Certificates;
 use ringfort_admin::access::certificate::uploaded::Uploads;

@@ -96,8 +96,10 @@ use ringfort_transfer::import::Imports;
 mod assemble;
 pub mod background;
 mod dispatch;
+pub mod error;
 pub mod migrate;
 pub mod open;
+pub mod options;
 
 /// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in
 /// [`Parts`], as [`Backups`] is.

@@ -2,27 +2,26 @@
 //! a cluster of one. An interrupted first start resumes.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::Node;
 use crate::assemble::{OpenedStorage, assemble};
 use crate::dispatch::inbox::NodeInbox;
-use ringfort_base::exit::Exit;
+use crate::error::NodeOpenError;
+use crate::options::NodeOptions;
 use ringfort_base::flight::{Stage, WorkerIdentity};
-use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::id::NodeId;
 use ringfort_base::limits::NODE_WEIGHT_DEFAULT;
 use ringfort_base::listen::with_port;
 use ringfort_base::{flight, rng, time};
 use ringfort_cluster::announce::{Declaration, Reached};
 use ringfort_cluster::durability::Opened;
 use ringfort_cluster::join;
-use ringfort_cluster::join::{Applicant, JoinError};
+use ringfort_cluster::join::Applicant;
 use ringfort_cluster::peers::{GossipTransport, Lanes};
-use ringfort_config::Config;
-use ringfort_control::consensus::{Consensus as _, ProposeError};
+use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group;
 use ringfort_control::group::Group;
 use ringfort_control::lane::RaftLane;
@@ -30,25 +29,22 @@ use ringfort_net::peer::{Inbox, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::wire::hello::Incarnation;
 use ringfort_proto::cluster::durability::VoteGuard;
-use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::Neighbour;
 use ringfort_proto::control;
 use ringfort_proto::control::members::{LayoutCommit, ZONE_DEFAULT};
 use ringfort_runtime::certificate::Authority;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::drill;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::OPERATIONS;
 use ringfort_store::data_dir::{DataDir, DataDirError};
 use ringfort_store::identity;
 use ringfort_store::identity::peer::PeerFiles;
 use ringfort_store::identity::{Identity, IdentityError, peer};
-use ringfort_store::index::IndexError;
 use ringfort_store::journal::writer::OnPoison;
-use ringfort_store::journal::{JournalError, Report, recovery};
-use ringfort_store::marks::{MarksError, MarksFile};
+use ringfort_store::journal::{Report, recovery};
+use ringfort_store::marks::MarksFile;
 use ringfort_store::memory::MemoryFile;
-use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
+use ringfort_store::partition::open::{DiskStore, Owner, check_owner};
 
 mod control_files;
 mod copies;
@@ -64,152 +60,6 @@ mod unused;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a start retries the lock during that time.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The settings with which [`open`] starts a node.
-#[derive(Debug, Clone)]
-pub struct NodeOptions {
-    pub data: PathBuf,
-    /// The display name of a new node.
-    pub name: String,
-    /// The node refuses writes when the disk has fewer free bytes than this.
-    pub disk_reserve: u64,
-    /// The address on which the node listens for other nodes. With `None`, it does not listen.
-    pub peer_listen: Option<SocketAddr>,
-    /// Where other nodes reach this one, if that differs from `peer_listen`.
-    pub advertise: Vec<String>,
-    /// The node's zone. `None` keeps the zone that the cluster has recorded.
-    pub zone: Option<String>,
-    /// The node's relative share of the data. `None` keeps the recorded weight.
-    pub weight: Option<u32>,
-    /// Whether layout plans wait for an operator, in the whole cluster. `None` keeps the cluster's
-    /// setting.
-    pub plans_wait: Option<bool>,
-    /// The rest of the machine's own configuration.
-    pub config: Config,
-    /// The token of a cluster to join. If the node is in that cluster already, the token serves
-    /// only to detect a copied directory.
-    pub join: Option<JoinToken>,
-}
-
-/// Why a node could not be opened. [`Self::exit`] maps each cause to an exit code.
-#[derive(Debug, thiserror::Error)]
-pub enum NodeOpenError {
-    #[error(transparent)]
-    DataDir(#[from] DataDirError),
-    #[error(transparent)]
-    Identity(#[from] IdentityError),
-    #[error("control group: {0}")]
-    Control(JournalError),
-    #[error(transparent)]
-    Store(#[from] OpenError),
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The join token is for another cluster, and this node must stay in its own. `holds` gives the
-    /// reason.
-    #[error(
-        "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
-         {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
-    )]
-    OtherCluster {
-        cluster: ClusterId,
-        holds: &'static str,
-    },
-    /// Another machine runs with this node's id.
-    #[error(
-        "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
-         machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
-    )]
-    DuplicateNode { node: NodeId, at: String },
-    /// The directory was copied before the other nodes of its cluster joined.
-    #[error(
-        "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
-         joined; it was not started; start this machine with an empty --data to have it join as a new node"
-    )]
-    OutdatedCopy(NodeId),
-    /// The node has peers but no listener for them. `is_transient` is true if a later start may
-    /// succeed with the same configuration.
-    #[error(
-        "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
-         address with --peer-listen"
-    )]
-    NoPeerListener { why: String, is_transient: bool },
-    #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
-    PeerListen {
-        address: SocketAddr,
-        source: std::io::Error,
-    },
-    #[error(transparent)]
-    Marks(#[from] MarksError),
-    /// The control group's first command failed.
-    #[error("the cluster could not begin: {0}")]
-    Begin(ProposeError),
-    /// The sign-in service could not be set up.
-    #[error("signing in: {0}")]
-    SignIns(NodeError),
-    #[error("{doing}: {source}")]
-    Io {
-        doing: &'static str,
-        source: std::io::Error,
-    },
-}
-
-impl NodeOpenError {
-    /// Whether the directory is intact, but is a copy of another machine's.
-    pub fn is_copied_directory(&self) -> bool {
-        matches!(self, Self::DuplicateNode { .. } | Self::OutdatedCopy(_))
-    }
-
-    /// The exit code, which says whether another start may help and, if not, what must be fixed.
-    pub fn exit(&self) -> Exit {
-        match self {
-            // `lock_data_dir` has already waited, so another process is keeping the lock.
-            Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
-            Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
-            Self::DataDir(DataDirError::Io { source, .. })
-            | Self::Identity(IdentityError::Io { source, .. })
-            | Self::Control(JournalError::Io { source, .. })
-            | Self::Store(OpenError::Journal(JournalError::Io { source, .. }))
-                if is_denied(source) =>
-            {
-                Exit::Denied
-            }
-            Self::Identity(IdentityError::Damaged { .. } | IdentityError::File(_))
-            | Self::Marks(MarksError::Damaged { .. })
-            | Self::Control(JournalError::Corrupt { .. })
-            | Self::Store(
-                OpenError::Journal(JournalError::Corrupt { .. })
-                | OpenError::Foreign { .. }
-                | OpenError::Index(IndexError::Corrupt { .. }),
-            )
-            | Self::DuplicateNode { .. }
-            | Self::OutdatedCopy(_) => Exit::BadData,
-            Self::OtherCluster { .. }
-            | Self::NoPeerListener {
-                is_transient: false,
-                ..
-            }
-            | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
-            Self::Join(JoinError::Refused(_)) => Exit::Denied,
-            Self::Join(_) | Self::NoPeerListener { .. } => Exit::Unavailable,
-            Self::DataDir(DataDirError::Io { .. })
-            | Self::Identity(_)
-            | Self::Control(_)
-            | Self::Store(_)
-            | Self::Marks(_)
-            | Self::Begin(_)
-            | Self::PeerListen { .. }
-            | Self::SignIns(_)
-            | Self::Io { .. } => Exit::TryAgain,
-        }
-    }
-}
-
-fn is_denied(error: &std::io::Error) -> bool {
-    matches!(
-        error.kind(),
-        std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem
-    )
-}
 
 /// An open node and the lock on its directory.
 pub struct OpenNode {

@@ -8,16 +8,18 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use self::share::{Part, Pool, Share, Shares};
 use crate::caller::Caller;
 use crate::connections::ConnectionLimits;
 use crate::error::NodeError;
+use crate::pool_sizes::{
+    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
+    UPLOADS_MAX, downloads_max, waits_max,
+};
+use crate::share::{Part, Pool, Share, Shares};
 use ringfort_base::limits::OWNER_CONNECTIONS_MAX;
 use ringfort_base::limits::{LIVE_STREAMS_MAX, OPERATION_BUDGET, ROWS_BUDGET, SMALL_BYTES};
 use ringfort_base::pulse;
 use ringfort_proto::access::audit::Via;
-
-pub mod share;
 
 /// Concurrent event streams: a few programs for each operator. The console has its own pool, so
 /// neither starves the other.
@@ -28,10 +30,6 @@ const LOG_SEARCHES_MAX: usize = 4;
 /// watches, so half of the connections are left for the owner's other requests, including long
 /// jobs.
 pub const OWNER_STREAMS_MAX: usize = OWNER_CONNECTIONS_MAX / 2;
-/// Requests that run at once. Further ones are queued.
-pub const REQUESTS_MAX: usize = 1024;
-/// The size of the request queue. Further requests get 503 at once, because they would time out.
-const REQUESTS_WAITING_MAX: usize = 10_000;
 /// How long a request is queued before it gets 503. A refusal costs about as much as a write, and
 /// many clients retry at once, so without the wait a node would do little but refuse.
 pub const REQUEST_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -46,23 +44,6 @@ const LISTS_MAX: usize = 32;
 const ROWS_ANSWERED_MAX: usize = 32;
 /// Concurrent exports, imports and examinations. Long jobs must leave threads for short work.
 const LONG_JOBS_MAX: usize = 16;
-/// Bytes of all small request bodies held in memory at once.
-const SMALL_BODY_BYTES_IN_FLIGHT_MAX: usize = 32 * 1024 * 1024;
-/// Bytes of all other request bodies held in memory at once.
-const BODY_BYTES_IN_FLIGHT_MAX: usize = 64 * 1024 * 1024;
-
-/// Concurrent uploads of files. Each holds about 256 KiB.
-const UPLOADS_MAX: usize = 256;
-
-/// Long polls and streams leave a twentieth of the connections to other requests.
-fn waits_max(connections: usize) -> usize {
-    connections - connections.div_ceil(20)
-}
-
-/// Concurrent downloads of files. Each takes about as much memory as eight idle connections.
-fn downloads_max(connections: usize) -> usize {
-    (connections / 8).max((connections / 2).clamp(1, 1024))
-}
 
 pub type Permit = OwnedSemaphorePermit;
 

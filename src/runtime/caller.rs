@@ -4,9 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::admission::share::Share;
-use crate::control::access_revoked_error;
 use crate::error::NodeError;
+use crate::share::Share;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{Attribution, Via};
@@ -294,6 +293,12 @@ impl Caller {
             at_ms: WallTime::now().as_millis(),
         }
     }
+}
+
+pub(crate) fn access_revoked_error() -> NodeError {
+    NodeError::Forbidden(
+        "the token or session lost its access while this request was open".to_owned(),
+    )
 }
 
 /// 256 random bits. Fails if the kernel has no entropy yet.

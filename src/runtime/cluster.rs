@@ -10,10 +10,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::hints::Hints;
-use crate::cluster::status::{OwnReport, PeerStatuses, drain_of};
-use crate::cluster::view::{EndedBy, Lane, NotAnswered, View, Waiting, Wire};
+use crate::cluster::status::{OwnReport, drain_of};
+use crate::cluster::transport::{EndedBy, Lane, NotAnswered, Waiting, Wire};
 use crate::control::Control;
+use crate::control::view::View;
 use crate::error::NodeError;
+use crate::peer_status::PeerStatuses;
 use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
@@ -36,7 +38,7 @@ pub mod fitness;
 pub mod hints;
 pub mod queries;
 pub mod status;
-pub mod view;
+pub mod transport;
 
 /// How long a node that did not respond is tried last. This is short, because the node may return
 /// at any moment.

@@ -9,11 +9,11 @@ use std::time::Instant;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::caller::Caller;
-use crate::cluster::status::PeerStatuses;
-use crate::cluster::view::View;
+use crate::caller::{Caller, access_revoked_error};
 use crate::control::catch_ups::CatchUps;
+use crate::control::view::View;
 use crate::error::NodeError;
+use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
@@ -28,6 +28,7 @@ pub mod buckets;
 mod catch_ups;
 mod contact;
 pub mod edits;
+pub mod view;
 
 /// This node's access to the control group.
 pub struct Control {
@@ -356,10 +357,4 @@ impl Control {
             .map(|(node, member)| (*node, member.name.clone()))
             .collect()
     }
-}
-
-pub fn access_revoked_error() -> NodeError {
-    NodeError::Forbidden(
-        "the token or session lost its access while this request was open".to_owned(),
-    )
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::admission::share::Owner;
+use crate::share_owner::Owner;
 use ringfort_base::id::NodeId;
 use ringfort_base::message;
 use ringfort_base::units::lasting;

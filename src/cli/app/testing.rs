@@ -11,8 +11,8 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::pack;
 use crate::output::{self, Done, Failure};
+use crate::pack;
 use ringfort_apps::host;
 use ringfort_apps::log::LogView;
 use ringfort_apps::package::Package;

@@ -11,9 +11,11 @@ use serde_json::{Value, json};
 use super::node::DevNode;
 use super::pages::WebPort;
 use super::{request_with_retries, sign_in_path, with_retries, write_dev_file};
-use crate::app::{self, pack};
+use crate::app_log::format_log_line;
 use crate::client::Client;
+use crate::deploy::send_package;
 use crate::output::{self, Done, Failure, read};
+use crate::pack;
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::LogView;
 use ringfort_apps::manifest;
@@ -160,7 +162,7 @@ impl DevApp {
                 Ok(page) => {
                     page.lines
                         .iter()
-                        .map(app::format_log_line)
+                        .map(format_log_line)
                         .for_each(output::note);
                     after = page.next;
                     self.apply_if_changed().await;
@@ -238,7 +240,7 @@ impl DevApp {
 
         // A developer wants to see a failing version, not the one before it.
         let deploy = || {
-            app::send_package(
+            send_package(
                 node,
                 Method::PUT,
                 "/v1/app?no_rollback=true",

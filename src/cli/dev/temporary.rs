@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use super::node::{self, DevNode};
 use super::{app, pages, with_retries};
 use crate::client::{Client, Target, escape};
+use crate::deploy::send_package;
 use crate::output::{Done, Failure, read};
 use ringfort_api::admin::CreatedSignInLink;
 use ringfort_apps::package::Package;
@@ -71,7 +72,7 @@ impl TemporaryNode {
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
         with_retries(|| {
-            crate::app::send_package(
+            send_package(
                 &owner,
                 Method::PUT,
                 "/v1/app?no_rollback=true",

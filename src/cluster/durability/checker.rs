@@ -18,9 +18,11 @@ use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_runtime::cluster::view::{Lane, View, draw};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::random::draw;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{JournalState, Loss};
 

@@ -17,7 +17,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::message::{Request, Response, ResponseFrame, WireKey};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;

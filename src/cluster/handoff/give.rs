@@ -15,7 +15,7 @@ use ringfort_base::limits::HANDOFF_PAGE_OBJECTS;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::message::{Response, Sealed, Why, WireKey};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;

@@ -16,7 +16,8 @@ use ringfort_proto::cluster::handoff::{Effect, LocalCopy, PAGE_TIMEOUT_MS, Pull}
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
-use ringfort_runtime::cluster::view::{Lane, View};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Pending, StoreError};

@@ -14,7 +14,7 @@ use ringfort_proto::cluster::merkle::{self, BucketTree, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;

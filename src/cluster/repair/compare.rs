@@ -18,7 +18,8 @@ use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
+use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
+use ringfort_runtime::control::view::View;
 use ringfort_store::partition::skip_damaged;
 
 /// The most attempts per request, so that one lost message does not restart a comparison.

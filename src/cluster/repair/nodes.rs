@@ -21,7 +21,7 @@ use ringfort_proto::cluster::member::message::Digests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last
 /// report, and the values are null if it never sent one.

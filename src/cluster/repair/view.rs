@@ -16,7 +16,7 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::summary::Totals;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {

@@ -3,7 +3,7 @@
 use tracing_subscriber::filter;
 
 use crate::disk_share::ParseDiskShareError;
-use crate::shared::S3_ENCRYPTION_METHODS;
+use crate::s3_encryption::S3_ENCRYPTION_METHODS;
 use ringfort_base::limits::{CONNECTIONS_MAX, NODE_WEIGHT_MAX};
 use ringfort_base::listen::ParseListenError;
 use ringfort_base::proxy::ParseProxyError;

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use openraft::Vote;
 
-use crate::group::{Group, Inner, random_u64};
+use crate::group::{Group, Inner};
 use crate::message::{Comparison, Request, Response};
+use crate::random::random_u64;
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;

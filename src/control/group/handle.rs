@@ -8,9 +8,10 @@ use openraft::raft::{
 };
 use openraft::{SnapshotMeta, Vote};
 
-use crate::group::{Group, Inner, random_u64};
+use crate::group::{Group, Inner};
 use crate::machine;
 use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
+use crate::random::random_u64;
 use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;

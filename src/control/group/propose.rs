@@ -9,9 +9,10 @@ use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::time::timeout;
 
 use crate::consensus::{Consensus, Proposal, ProposeError};
-use crate::group::{Group, Inner, spawn};
+use crate::group::{Group, Inner};
 use crate::lane::{LaneError, transfer_time};
 use crate::message::{Proposed, Request, Response};
+use crate::task::spawn;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{

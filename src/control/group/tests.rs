@@ -11,6 +11,7 @@ use tempfile::TempDir;
 use super::{Group, StartMode};
 use crate::consensus::{Consensus, ProposeError};
 use crate::lane::{Call, LaneError, RaftLane};
+use crate::task::spawn;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
@@ -106,7 +107,7 @@ impl RaftLane for Lane {
                 net.carry(to.0, from.0, answer.len()).await;
                 answer
             };
-            let answer = super::spawn("control command", exchange).await.unwrap();
+            let answer = spawn("control command", exchange).await.unwrap();
             if !self.net.passes(to.0, self.me) {
                 std::future::pending::<()>().await;
             }

@@ -7,8 +7,10 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use crate::group::divergence::COMPARE_INTERVAL;
-use crate::group::{Inner, raft_stopped, random_u64, spawn};
+use crate::group::{Inner, raft_stopped};
 use crate::message::{Request, Response};
+use crate::random::random_u64;
+use crate::task::spawn;
 use crate::types::{Ballot, Members};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};

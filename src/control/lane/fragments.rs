@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
-use crate::group::random_u64;
 use crate::lane::{LaneError, RaftLane, exchange};
 use crate::message::{CONTROL_MESSAGE_BYTES_MAX, Request, RequestFrame, Response};
+use crate::random::random_u64;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;

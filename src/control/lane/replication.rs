@@ -23,9 +23,9 @@ use openraft::{AnyError, EmptyNode, RaftNetwork, RaftNetworkFactory, SnapshotSeg
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::group::spawn;
 use crate::lane::{LaneError, Link};
 use crate::message::{Appended, Request, Response};
+use crate::task::spawn;
 use crate::types::{Ballot, EntryId, LogEntry, Types};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;

@@ -20,8 +20,8 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 
 const TICK: Duration = Duration::from_secs(2);

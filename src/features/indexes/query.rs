@@ -24,7 +24,8 @@ use ringfort_runtime::join::join_all;
 use super::Indexes;
 use ringfort_kv::list::walk::classes;
 use ringfort_kv::list::{Found, Listed};
-use ringfort_runtime::cluster::view::{Lane, View, rule};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::{View, rule};
 use ringfort_runtime::error::NodeError;
 
 /// The most candidates that are read concurrently.

@@ -11,9 +11,9 @@ use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{
     BUCKETS_MAX, BUCKETS_OF_TOKENS_MAX, IDS_MAX, IDS_OF_A_DEVICE_MAX, IDS_OF_TOKENS_MAX,
 };
-use ringfort_runtime::admission::share::Share;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share::Share;
 
 /// A device cannot displace a bucket's presence that is younger than this. Each change is audited,
 /// so a loop over many buckets must be slow.

@@ -23,7 +23,7 @@ use ringfort_proto::control::Command;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;

@@ -16,8 +16,8 @@ use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 
 const IDS_MAX: usize = 10_000;
 const PARKED_PAGE_MAX: usize = 100;

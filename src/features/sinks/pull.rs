@@ -21,10 +21,10 @@ use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
+use ringfort_runtime::random::draw;
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 /// How often the node of a waiting consumer polls the other nodes.

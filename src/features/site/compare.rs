@@ -19,8 +19,8 @@ use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{Call, Compared, News, Page, Reply};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 
 /// The number of keys in a page, including deleted ones.
 const PAGE_KEYS: usize = 2 * ROWS_MAX;

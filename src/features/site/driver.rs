@@ -16,7 +16,7 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
 use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
 use ringfort_proto::site::{Dial, Link, SiteCommand};
-use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::random::draw;
 
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it is the driver.

@@ -21,7 +21,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::site::Terms;
 use ringfort_proto::site::exchange::{self, ChangedKey, Floors, KEYS_MAX, Parcel};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// The most keys that are read or logged concurrently.

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::sources::{Sources, health};
-use crate::tasks::view::TaskView;
+use crate::task_view::TaskView;
 use ringfort_base::{codec, schema};
 use ringfort_proto::control::State;
 use ringfort_proto::sources::definition::Document;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::TaskService;
-use super::view::RunView;
+use crate::task_view::RunView;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::task_view::RunView;
 use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
-use crate::tasks::view::RunView;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LEDGER_ROWS_KEPT;
 use ringfort_kv::list::Range;

@@ -1,69 +1,15 @@
-//! Tasks, runs and programs as the API, the console and the commands show them.
+//! Looks up tasks and programs for the API, the console and the commands.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::task_view::TaskView;
 use crate::tasks::TaskService;
-use ringfort_base::{schema, time, units};
-use ringfort_proto::tasks::definition::{Document, On};
-use ringfort_proto::tasks::ledger::{Row, Try};
+use ringfort_base::{schema, units};
 use ringfort_proto::tasks::program::Program;
-use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
-use ringfort_proto::tasks::state::{Run, Task};
+use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::error::NodeError;
-
-/// A task. One that runs on each node shows the runs of the node that handles the request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Task")]
-pub struct TaskView {
-    pub name: String,
-    pub definition: Document,
-    /// The schedule as readable text.
-    pub schedule: String,
-    /// `running`, `retrying`, `due`, `paused` or `idle`.
-    #[schemars(transform = schema::one_of(&["running", "retrying", "due", "paused", "idle"]))]
-    pub state: String,
-    pub paused: bool,
-    /// The next tick.
-    #[schemars(transform = schema::time)]
-    pub next: Option<String>,
-    /// The run that is under way.
-    pub run: Option<RunView>,
-    /// The latest row of the task's ledger.
-    pub last: Option<RunView>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "Run")]
-pub struct RunView {
-    #[schemars(transform = schema::time)]
-    pub tick: String,
-    /// How many ticks the row stands for, and the last of them.
-    pub ticks: u64,
-    #[schemars(transform = schema::time)]
-    pub last_tick: String,
-    pub by_hand: bool,
-    /// The node's name, or `PROGRAM on NODE`.
-    pub by: Option<String>,
-    pub fence: Option<u64>,
-    #[serde(rename = "try")]
-    pub try_number: Option<u32>,
-    pub taken_over_from: Option<String>,
-    #[schemars(transform = schema::time)]
-    pub began: Option<String>,
-    #[schemars(transform = schema::time)]
-    pub ended: Option<String>,
-    pub took_ms: Option<u64>,
-    /// How the run ended. Null while it is under way.
-    #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
-    pub outcome: Option<String>,
-    pub note: String,
-    /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the
-    /// scope `data`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub output: Option<String>,
-}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ProgramView {
@@ -79,153 +25,6 @@ pub struct ProgramView {
     pub silent_ms: u64,
     /// The tasks that it runs.
     pub tasks: Vec<String>,
-}
-
-impl RunView {
-    fn new(tick_ms: u64, by_hand: bool, attempt: Option<&Try>) -> Self {
-        Self {
-            tick: tick_text(tick_ms),
-            ticks: 1,
-            last_tick: tick_text(tick_ms),
-            by_hand,
-            by: attempt.map(|attempt| attempt.holder.to_string()),
-            fence: attempt.map(|attempt| attempt.fence),
-            try_number: attempt.map(|attempt| attempt.number),
-            taken_over_from: attempt
-                .and_then(|attempt| attempt.taken_over_from.as_ref())
-                .map(ToString::to_string),
-            began: attempt.map(|attempt| time::rfc3339(attempt.began_ms)),
-            ended: None,
-            took_ms: None,
-            outcome: None,
-            note: String::new(),
-            output: None,
-        }
-    }
-
-    fn of_run(run: &Run) -> Self {
-        let note = if run.current.is_some() {
-            String::new()
-        } else {
-            run.end.note_and_output().0.to_owned()
-        };
-        Self {
-            note,
-            ..Self::new(
-                run.tick_ms,
-                run.by_hand,
-                run.current.as_ref().or(run.last_try.as_ref()),
-            )
-        }
-    }
-
-    pub(super) fn of_row(row: &Row, node: Option<String>) -> Self {
-        let begun = Self::new(row.ticks.first_ms, row.by_hand, row.last_try.as_ref());
-        Self {
-            ticks: row.ticks.count,
-            last_tick: tick_text(row.ticks.last_ms),
-            by: begun.by.or(node),
-            ended: Some(time::rfc3339(row.end.at_ms)),
-            took_ms: row
-                .last_try
-                .as_ref()
-                .map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
-            outcome: Some(row.end.outcome.name().to_owned()),
-            note: row.end.note_and_output().0.to_owned(),
-            ..begun
-        }
-    }
-
-    /// The outcome as text, such as `missed, 23 ticks`.
-    pub fn result(&self) -> String {
-        let outcome = self.outcome.as_deref().unwrap_or("running");
-        if self.ticks > 1 {
-            format!("{outcome}, {} ticks", self.ticks)
-        } else {
-            outcome.to_owned()
-        }
-    }
-
-    /// How long the last try took, as text.
-    pub fn took(&self) -> Option<String> {
-        self.took_ms.map(|ms| match ms {
-            0..1000 => format!("{ms} ms"),
-            1000..120_000 => format!("{:.1} s", ms as f64 / 1000.0),
-            120_000..7_200_000 => format!("{} min", ms / 60_000),
-            _ => format!("{} h", ms / 3_600_000),
-        })
-    }
-
-    /// Returns the run's note, preceded by whether it was started by hand or taken over.
-    pub fn remarks(&self) -> String {
-        let by_hand = self.by_hand.then(|| "started by hand".to_owned());
-        let taken_over = self
-            .taken_over_from
-            .as_ref()
-            .map(|from| format!("taken over from {from}"));
-        let note = Some(self.note.clone()).filter(|note| !note.is_empty());
-        [by_hand, taken_over, note]
-            .into_iter()
-            .flatten()
-            .collect::<Vec<_>>()
-            .join("; ")
-    }
-}
-
-impl TaskView {
-    pub fn new(name: &str, task: &Task, now_ms: u64, may_operate: bool) -> Self {
-        let Task {
-            definition, paused, ..
-        } = task;
-        let next_ms = if *paused {
-            None
-        } else {
-            definition
-                .schedule
-                .next(task.cursor_ms(now_ms).max(task.resumed_ms.min(now_ms)))
-        };
-        let state = match &task.run {
-            Some(Run {
-                current: Some(_), ..
-            }) => "running",
-            Some(_) => "retrying",
-            None if task.requested_ms().is_some()
-                || next_ms.is_some_and(|next_ms| next_ms <= now_ms) =>
-            {
-                "due"
-            }
-            None if *paused => "paused",
-            None => "idle",
-        };
-        let call = if may_operate {
-            definition.call.as_deref()
-        } else {
-            definition.public_call()
-        };
-        let each = if definition.on == On::Each {
-            ", on each machine"
-        } else {
-            ""
-        };
-        Self {
-            name: name.to_owned(),
-            definition: Document {
-                call: call.map(str::to_owned),
-                ..definition.document()
-            },
-            schedule: format!("{}{each}", definition.schedule),
-            state: state.to_owned(),
-            paused: *paused,
-            next: next_ms.map(tick_text),
-            run: task.run.as_ref().map(RunView::of_run),
-            last: task.rows.all().last().map(|row| RunView::of_row(row, None)),
-        }
-    }
-
-    /// The node or program that runs it, or last did.
-    pub fn by(&self) -> Option<&str> {
-        self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
-    }
 }
 
 impl TaskService {

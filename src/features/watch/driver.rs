@@ -21,7 +21,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::feed::{Cursor, Page};
 use ringfort_proto::watch::tracker::{Effect, TICK_MS, Tracker};
-use ringfort_runtime::cluster::view::Waiting;
+use ringfort_runtime::cluster::transport::Waiting;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);

@@ -12,9 +12,9 @@ use super::{Clients, WatchedBucket, Watches};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::watch::audience::Next;
-use ringfort_runtime::admission::share::Share;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share::Share;
 
 /// A client's position in its stream. It is valid only at the node that issued it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -13,7 +13,8 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::owners_of;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, Sealed, WireKey};
-use ringfort_runtime::cluster::view::{Lane, View};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 

@@ -14,7 +14,7 @@ use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
-use ringfort_runtime::cluster::view::{Lane, Waiting};
+use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 

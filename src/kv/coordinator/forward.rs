@@ -15,7 +15,8 @@ use ringfort_proto::message::{
     Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey,
 };
 use ringfort_runtime::cluster::Forwarding;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting};
+use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting};
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// The result of trying the owners one after the other, under one view.

@@ -19,7 +19,8 @@ use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::message::{Request, Response, Sealed, Why, WireKey};
-use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, rule};
+use ringfort_runtime::cluster::transport::{Lane, Waiting};
+use ringfort_runtime::control::view::{Known, View, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 

@@ -20,7 +20,7 @@ use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
 use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::quorum::{Owners, write};
 use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Pending, StoreError};
 

@@ -31,8 +31,10 @@ use ringfort_proto::message::{
     Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why,
 };
 use ringfort_runtime::admission::Permit;
-use ringfort_runtime::cluster::view::{Lane, View, draw, rule};
+use ringfort_runtime::cluster::transport::Lane;
+use ringfort_runtime::control::view::{View, rule};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 
 /// How often one step of a list restarts because of a newer layout. Before each restart, this

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use super::{KEEP_ALIVE_INTERVAL, PAUSE_MAX};
 use ringfort_base::time;
-use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::control::view::View;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};

@@ -21,7 +21,7 @@ use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::kv::strong::wire::{Answer, Step, StrongRequest};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_runtime::cluster::view::{Lane, Waiting};
+use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 
 /// The limit for the requests in one message. A larger request gets its own message.

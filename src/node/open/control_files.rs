@@ -3,7 +3,7 @@
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use crate::open::NodeOpenError;
+use crate::error::NodeOpenError;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time;
 use ringfort_control::copy;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::open::NodeOpenError;
+use crate::error::NodeOpenError;
 use ringfort_base::id::NodeId;
 use ringfort_cluster::join;
 use ringfort_proto::cluster::invite::JoinToken;

@@ -7,7 +7,7 @@
 //!
 //! If the node is killed midway, the next start finds the record and finishes the work.
 
-use crate::open::NodeOpenError;
+use crate::error::NodeOpenError;
 use ringfort_base::id::NodeId;
 use ringfort_control::recover;
 use ringfort_proto::control::State;

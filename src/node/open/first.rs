@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::open::NodeOpenError;
+use crate::error::NodeOpenError;
 use ringfort_base::time::WallTime;
 use ringfort_base::{release, rng};
 use ringfort_control::consensus::{Consensus as _, ProposeError};

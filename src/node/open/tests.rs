@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use crate::open;
-use crate::open::NodeOptions;
+use crate::options::NodeOptions;
 use ringfort_diagnostics::doctor::offline::CheckStep;
 use ringfort_diagnostics::doctor::{Examination, Verdict, offline};
 

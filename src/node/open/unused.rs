@@ -10,7 +10,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use crate::open::NodeOpenError;
+use crate::error::NodeOpenError;
 use ringfort_cluster::join;
 use ringfort_cluster::join::{Applicant, JoinError, NONCE_FILE};
 use ringfort_control::recover;

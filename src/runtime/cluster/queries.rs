@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
-use crate::cluster::view::{Lane, NotAnswered};
+use crate::cluster::transport::{Lane, NotAnswered};
 use crate::join::join_all;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::format::Level;

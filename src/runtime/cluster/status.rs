@@ -1,13 +1,14 @@
 //! Which nodes are up and reachable, and what each reports of itself. Gossip writes the status of
 //! the others. The diagnostics write this node's own report, and gossip reads it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::watch;
 
 use crate::cluster::Cluster;
+use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Alarm, Subject};
@@ -20,9 +21,6 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
-
-/// The status of each other node, as this one sees it.
-pub type PeerStatuses = BTreeMap<NodeId, PeerState>;
 
 /// The load of a node, as gossip carries it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -23,7 +23,7 @@ use ringfort_apps::host::Api;
 use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
 use ringfort_base::time::WallTime;
-use ringfort_features::tasks::view::TaskView;
+use ringfort_features::task_view::TaskView;
 use ringfort_net::client::full_body;
 use ringfort_proto::app::export_of;
 use ringfort_proto::due;

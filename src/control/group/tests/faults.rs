@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::tests::{Cluster, Net, cluster_identity, eventually, is_refusal, names, put};
-use crate::group::{Group, StartMode, spawn};
+use crate::group::{Group, StartMode};
 use crate::lane::NoPeers;
 use crate::message::{Request, RequestFrame};
+use crate::task::spawn;
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;

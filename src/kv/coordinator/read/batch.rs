@@ -15,7 +15,7 @@ use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::quorum::read::Input;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Why, WireKey};
-use ringfort_runtime::cluster::view::{Lane, Waiting};
+use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 
 /// The limit for the keys in one message. An owner reads them one after the other, possibly from

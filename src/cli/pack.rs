@@ -46,7 +46,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     user_file::read(path).map_err(|error| Failure::io(path.display(), &error))
 }
 
-pub(super) fn keygen(private: &Path, public: &Path) -> Done {
+pub(crate) fn keygen(private: &Path, public: &Path) -> Done {
     if let Some(existing) = [private, public]
         .into_iter()
         .find(|file| file.is_file() || private == public)
@@ -89,7 +89,7 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     })
 }
 
-pub(super) async fn write(
+pub(crate) async fn write(
     dir: &Path,
     key: Option<&Path>,
     destination: Option<&Path>,
@@ -171,7 +171,7 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
 }
 
 /// Builds the app's package with a test file as its code.
-pub(super) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
+pub(crate) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
     let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
     let code = build_code_entries(dir, file, |reason| bad_data(format!("{file}: {reason}")))?;
     Ok(assemble(dir, &manifest, code, None)?.with_source_name(file))

@@ -11,7 +11,7 @@ use ringfort_api::backup::Backups;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs `work`, and meanwhile shows the node's job of this name in place of the transferred bytes.
-pub(crate) async fn with_job_progress<T>(
+pub(super) async fn with_job_progress<T>(
     client: &Client,
     job: Option<(String, Progress)>,
     work: impl Future<Output = T>,

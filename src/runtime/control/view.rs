@@ -1,19 +1,12 @@
-//! A view of the control state with its lookups, and the interface to the network.
+//! A view of the control state with its lookups.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::rng;
-use ringfort_base::time::SteadyTime;
-use ringfort_net::peer::round_trips::Pings;
-use ringfort_net::tls::PeerIdentity;
 use ringfort_proto::change_log::backlog::Log;
 use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::cluster::clock::Time;
@@ -26,72 +19,8 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::message::Ended;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
-
-/// Why a request to a peer got no response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotAnswered {
-    /// The request never left this machine, so it had no effect.
-    NotSent,
-    /// The request may or may not have had an effect.
-    Silent,
-}
-
-pub type Waiting<T> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// Requests on one lane never wait behind those on the other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lane {
-    /// Requests that a client waits for.
-    Requests,
-    /// Large transfers, such as moving partitions and hints.
-    Bulk,
-}
-
-/// The transport to other nodes.
-pub trait Wire: Send + Sync + 'static {
-    /// Sends a request. The response arrives before the timeout `within`, or not at all.
-    fn send_request(
-        &self,
-        to: NodeId,
-        lane: Lane,
-        body: &[u8],
-        within: Duration,
-    ) -> Waiting<Result<Vec<u8>, NotAnswered>>;
-
-    /// Sends a one-way message, which may be lost.
-    fn send_notice(&self, to: NodeId, body: Vec<u8>);
-
-    /// Sets the addresses at which to call a member.
-    fn set_addresses(&self, node: NodeId, addresses: Vec<String>);
-
-    /// Adds an address at which a member may be.
-    fn add_address(&self, node: NodeId, address: String);
-
-    /// The address at which a member is connected, if it is.
-    fn connected_address(&self, node: NodeId) -> Option<String>;
-
-    /// The recent round-trip time to a member, if known.
-    fn round_trip(&self, to: NodeId) -> Option<Duration>;
-
-    /// The last pings to a member.
-    fn pings(&self, to: NodeId) -> Pings;
-
-    /// The time since anything arrived from a member. `None` if nothing ever did.
-    fn time_since_received(&self, from: NodeId) -> Option<Duration>;
-
-    /// Whether this node has failed to connect to a member for requests. It may still receive
-    /// messages from that member.
-    fn is_down(&self, to: NodeId) -> bool;
-
-    /// Bytes queued for all members.
-    fn waiting_bytes(&self) -> usize;
-
-    /// Uses these certificates for new connections.
-    fn renew(&self, identity: &PeerIdentity) -> std::io::Result<()>;
-}
 
 /// A bucket's kind and quorum numbers, for lookups by id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +36,7 @@ pub struct View {
     pub needed: u64,
     pub state: Arc<State>,
     /// The members that own a partition.
-    pub(super) owners: BTreeSet<NodeId>,
+    pub(crate) owners: BTreeSet<NodeId>,
     buckets: BTreeMap<BucketId, Known>,
     /// See [`View::operation_scope`].
     name_hashes: HashMap<BucketId, u64>,
@@ -347,14 +276,6 @@ pub fn rule(rule: layout::Quorum<'_>) -> Quorum {
         owners: rule.owners.into_owned(),
         need: rule.need,
     }
-}
-
-/// The result of a forwarded write, and the owner that reported it.
-pub type EndedBy = (NodeId, Ended);
-
-/// A random number. Falls back to the clock if there is no entropy.
-pub fn draw() -> u64 {
-    rng::nonzero_u64().unwrap_or_else(|_no_entropy| SteadyTime::now().as_millis())
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -17,14 +16,16 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::Semaphore;
 
-use super::{
-    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
-};
 use crate::error::NodeError;
+use crate::pool_sizes::{
+    BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_BODY_BYTES_IN_FLIGHT_MAX,
+    UPLOADS_MAX, downloads_max,
+};
+use crate::share_owner::Owner;
 use crate::telemetry::Gauge;
 use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, SMALL_BYTES};
+use ringfort_base::size;
 use ringfort_base::time::SteadyTime;
-use ringfort_base::{checksum, size};
 use ringfort_proto::access::fleet::{Pace, Volume};
 
 const MIB: usize = 1024 * 1024;
@@ -35,84 +36,8 @@ pub const WRITE_WEIGHT: usize = 256;
 const WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used its volume divided by this number.
 const HEAVY_WRITER_DIVISOR: u64 = 64;
-/// The leading 24 bits of a visitor's [`Share::number`], by which other nodes recognise it too.
-const VISITOR_PREFIX: u64 = 0x76_6973;
-/// The leading 24 bits of a user's [`Share::number`].
-const USER_PREFIX: u64 = 0x75_7372;
-const HASH_BITS: u32 = 40;
 /// The bytes that all visitors together may write through one node in an hour.
 const ALL_VISITORS_VOLUME: u64 = 1 << 30;
-
-/// The caller, or group of callers, that a share belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Owner {
-    /// The hash of its fleet and id, so that all tokens of a device have one share.
-    Device(u64),
-    Token(u64),
-    /// A signed-in user of the app's pages.
-    User(u64),
-    /// A network address that calls the app's public paths.
-    Visitor(u64),
-    AllVisitors,
-}
-
-impl Owner {
-    pub fn device(fleet: &str, id: &str) -> Self {
-        Self::Device(checksum::sha256_u64(&[
-            fleet.as_bytes(),
-            b"/",
-            id.as_bytes(),
-        ]))
-    }
-
-    pub fn user(id: &str) -> Self {
-        Self::User(with_prefix(
-            USER_PREFIX,
-            checksum::sha256_u64(&[id.as_bytes()]),
-        ))
-    }
-
-    /// An IPv6 client counts by its /64 network, within which it can change its address at will.
-    pub fn visitor(address: IpAddr) -> Self {
-        let hash = match address.to_canonical() {
-            IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
-            IpAddr::V6(address) => checksum::sha256_u64(&[address.octets().split_at(8).0]),
-        };
-        Self::Visitor(with_prefix(VISITOR_PREFIX, hash))
-    }
-
-    pub(crate) fn label(self) -> &'static str {
-        match self {
-            Self::Device(_) => "this device",
-            Self::Token(_) => "this token",
-            Self::User(_) => "this user",
-            Self::Visitor(_) => "this visitor's address",
-            Self::AllVisitors => "the group of all visitors",
-        }
-    }
-
-    pub(crate) fn volume_advice(self) -> &'static str {
-        match self {
-            Self::Device(_) => "; its fleet's `volume` sets that",
-            Self::Token(_) => "; `token_volume` in the configuration sets that",
-            Self::User(_) | Self::Visitor(_) | Self::AllVisitors => "",
-        }
-    }
-}
-
-fn with_prefix(prefix: u64, hash: u64) -> u64 {
-    prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
-}
-
-/// Whether a [`Share::number`] is a user's or a visitor's.
-pub fn is_number_of_browser(number: u64) -> bool {
-    [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
-}
-
-/// Whether a [`Share::number`] is a visitor's. The hash of one device in 16 million matches too.
-pub fn is_number_of_visitor(number: u64) -> bool {
-    number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
-}
 
 /// The resources that a share limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -225,8 +150,8 @@ impl ShareLimits {
             small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
             bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
             answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
-            downloads: super::downloads_max(connections).div_ceil(4),
-            uploads: super::UPLOADS_MAX / 4,
+            downloads: downloads_max(connections).div_ceil(4),
+            uploads: UPLOADS_MAX / 4,
             app_calls: 1024,
         }
     }
@@ -242,8 +167,8 @@ impl ShareLimits {
             small_bodies: most(SMALL_BODY_BYTES_IN_FLIGHT_MAX),
             bodies: most(BODY_BYTES_IN_FLIGHT_MAX),
             answers: most(ANSWER_BYTES_IN_FLIGHT_MAX),
-            downloads: most(super::downloads_max(connections)),
-            uploads: most(super::UPLOADS_MAX),
+            downloads: most(downloads_max(connections)),
+            uploads: most(UPLOADS_MAX),
             // The app admits no device token.
             app_calls: 0,
         }
@@ -282,7 +207,7 @@ struct ShareTable {
 }
 
 impl Shares {
-    pub(super) fn new(connections: usize, waits: usize) -> Self {
+    pub(crate) fn new(connections: usize, waits: usize) -> Self {
         let table = ShareTable {
             of_device: ShareLimits::of_device(waits),
             of_token: ShareLimits::of_token(connections, waits),
@@ -364,7 +289,7 @@ pub struct Share {
     writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
     held: PoolUsage,
     /// Further requests of this owner wait here, and not in the common queue.
-    pub(super) running: Arc<Semaphore>,
+    pub(crate) running: Arc<Semaphore>,
     rates: Mutex<Rates>,
 }
 
@@ -482,7 +407,7 @@ impl Share {
         }
     }
 
-    pub(super) fn refuse_queued_request(&self) -> NodeError {
+    pub(crate) fn refuse_queued_request(&self) -> NodeError {
         self.refuse(&format!(
             "{} requests at work",
             self.table.limits(self.owner).running
@@ -689,7 +614,8 @@ impl Drop for Part {
 
 #[cfg(test)]
 mod tests {
-    use super::{MIB, Owner, Pool, Shares};
+    use super::{MIB, Pool, Shares};
+    use crate::share_owner::{Owner, is_number_of_visitor};
 
     #[test]
     fn each_owner_has_one_share_and_none_is_kept_without_a_use() {
@@ -720,7 +646,7 @@ mod tests {
 
         assert_eq!(streams(|number| format!("2001:db8::{number}")), 50);
         assert_eq!(streams(|number| format!("2001:db8:{number}::1")), 200);
-        assert!(super::is_number_of_visitor(
+        assert!(is_number_of_visitor(
             visitor("192.0.2.1".to_owned()).number().get()
         ));
         assert!(shares.table.by_owner.lock().is_empty());

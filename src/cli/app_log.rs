@@ -1,0 +1,60 @@
+//! Prints the app's log.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::client::Client;
+use crate::output::{self, Done};
+use ringfort_apps::log::{Line, LogView};
+
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an
+/// entry.
+pub(crate) fn format_log_line(
+    Line {
+        at,
+        machine,
+        version,
+        level,
+        text,
+    }: &Line,
+) -> String {
+    format!(
+        "{at} {machine} {version} {level}: {}",
+        text.replace('\n', "\n  ")
+    )
+}
+
+pub(crate) async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
+    let mut previous = LogView::default();
+    loop {
+        let page: LogView = client
+            .get(&format!("/v1/app/logs?after={}", previous.next))
+            .await?;
+        for unanswered in page
+            .unanswered
+            .iter()
+            .filter(|it| !previous.unanswered.contains(it))
+        {
+            output::note(format_args!(
+                "{} is left out: {}",
+                unanswered.machine, unanswered.why
+            ));
+        }
+        for line in &page.lines {
+            if as_json {
+                output::line(json!(line).to_string());
+            } else {
+                output::line(format_log_line(line));
+            }
+        }
+
+        if !follow {
+            return Ok(());
+        }
+        previous = page;
+        tokio::time::sleep(LOG_POLL_INTERVAL).await;
+    }
+}

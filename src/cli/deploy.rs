@@ -1,0 +1,26 @@
+//! Sends a package to a node, which plans or applies its deployment.
+
+use hyper::Method;
+use serde_json::Value;
+
+use crate::client::Client;
+use crate::output::Failure;
+use ringfort_net::client::full_body;
+
+pub(crate) async fn send_package(
+    client: &Client,
+    method: Method,
+    path: &str,
+    package: &[u8],
+) -> Result<Value, Failure> {
+    client
+        .send(
+            method,
+            path,
+            &[("content-type", "application/gzip")],
+            full_body(package.to_vec()),
+        )
+        .await?
+        .json()
+        .await
+}

@@ -1,0 +1,26 @@
+//! What an operator can do to a task or a source.
+
+use ringfort_runtime::error::NodeError;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TaskAction {
+    Run,
+    Pause,
+    Resume,
+    Remove,
+}
+
+impl TaskAction {
+    /// Parses the last segment of a route.
+    pub fn named(segment: &str) -> Result<Self, NodeError> {
+        match segment {
+            "run" => Ok(Self::Run),
+            "pause" => Ok(Self::Pause),
+            "resume" => Ok(Self::Resume),
+            _ => Err(NodeError::NotFound {
+                what: "action",
+                name: segment.to_owned(),
+            }),
+        }
+    }
+}

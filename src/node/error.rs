@@ -1,0 +1,135 @@
+//! Why a node does not start, and the exit code for each cause.
+
+use std::net::SocketAddr;
+
+use ringfort_base::exit::Exit;
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_cluster::join::JoinError;
+use ringfort_control::consensus::ProposeError;
+use ringfort_runtime::error::NodeError;
+use ringfort_store::data_dir::DataDirError;
+use ringfort_store::identity::IdentityError;
+use ringfort_store::index::IndexError;
+use ringfort_store::journal::JournalError;
+use ringfort_store::marks::MarksError;
+use ringfort_store::partition::open::OpenError;
+
+/// Why a node could not be opened. [`Self::exit`] maps each cause to an exit code.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeOpenError {
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("control group: {0}")]
+    Control(JournalError),
+    #[error(transparent)]
+    Store(#[from] OpenError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The join token is for another cluster, and this node must stay in its own. `holds` gives the
+    /// reason.
+    #[error(
+        "this directory is of cluster {cluster}, and the join token of another one; only an unused machine can join, and \
+         {holds}; nothing was changed; start the machine with an empty --data to have it join, or without --join to go on"
+    )]
+    OtherCluster {
+        cluster: ClusterId,
+        holds: &'static str,
+    },
+    /// Another machine runs with this node's id.
+    #[error(
+        "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
+         machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
+    )]
+    DuplicateNode { node: NodeId, at: String },
+    /// The directory was copied before the other nodes of its cluster joined.
+    #[error(
+        "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
+         joined; it was not started; start this machine with an empty --data to have it join as a new node"
+    )]
+    OutdatedCopy(NodeId),
+    /// The node has peers but no listener for them. `is_transient` is true if a later start may
+    /// succeed with the same configuration.
+    #[error(
+        "this node is one of a cluster and must be reached by the others, but {why}; nothing was started; choose another \
+         address with --peer-listen"
+    )]
+    NoPeerListener { why: String, is_transient: bool },
+    #[error("{address}: {source}; nothing was started; choose another with --peer-listen")]
+    PeerListen {
+        address: SocketAddr,
+        source: std::io::Error,
+    },
+    #[error(transparent)]
+    Marks(#[from] MarksError),
+    /// The control group's first command failed.
+    #[error("the cluster could not begin: {0}")]
+    Begin(ProposeError),
+    /// The sign-in service could not be set up.
+    #[error("signing in: {0}")]
+    SignIns(NodeError),
+    #[error("{doing}: {source}")]
+    Io {
+        doing: &'static str,
+        source: std::io::Error,
+    },
+}
+
+impl NodeOpenError {
+    /// Whether the directory is intact, but is a copy of another machine's.
+    pub fn is_copied_directory(&self) -> bool {
+        matches!(self, Self::DuplicateNode { .. } | Self::OutdatedCopy(_))
+    }
+
+    /// The exit code, which says whether another start may help and, if not, what must be fixed.
+    pub fn exit(&self) -> Exit {
+        match self {
+            // `lock_data_dir` has already waited, so another process is keeping the lock.
+            Self::DataDir(DataDirError::InUse { .. }) => Exit::Unavailable,
+            Self::DataDir(DataDirError::NotOurs { .. }) => Exit::Denied,
+            Self::DataDir(DataDirError::Io { source, .. })
+            | Self::Identity(IdentityError::Io { source, .. })
+            | Self::Control(JournalError::Io { source, .. })
+            | Self::Store(OpenError::Journal(JournalError::Io { source, .. }))
+                if is_denied(source) =>
+            {
+                Exit::Denied
+            }
+            Self::Identity(IdentityError::Damaged { .. } | IdentityError::File(_))
+            | Self::Marks(MarksError::Damaged { .. })
+            | Self::Control(JournalError::Corrupt { .. })
+            | Self::Store(
+                OpenError::Journal(JournalError::Corrupt { .. })
+                | OpenError::Foreign { .. }
+                | OpenError::Index(IndexError::Corrupt { .. }),
+            )
+            | Self::DuplicateNode { .. }
+            | Self::OutdatedCopy(_) => Exit::BadData,
+            Self::OtherCluster { .. }
+            | Self::NoPeerListener {
+                is_transient: false,
+                ..
+            }
+            | Self::Identity(IdentityError::Newer { .. }) => Exit::Config,
+            Self::Join(JoinError::Refused(_)) => Exit::Denied,
+            Self::Join(_) | Self::NoPeerListener { .. } => Exit::Unavailable,
+            Self::DataDir(DataDirError::Io { .. })
+            | Self::Identity(_)
+            | Self::Control(_)
+            | Self::Store(_)
+            | Self::Marks(_)
+            | Self::Begin(_)
+            | Self::PeerListen { .. }
+            | Self::SignIns(_)
+            | Self::Io { .. } => Exit::TryAgain,
+        }
+    }
+}
+
+fn is_denied(error: &std::io::Error) -> bool {
+    matches!(
+        error.kind(),
+        std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::ReadOnlyFilesystem
+    )
+}

@@ -1,0 +1,9 @@
+//! Random numbers for uses that must not fail, such as seeds and jitter. They are no secrets.
+
+use ringfort_base::rng;
+use ringfort_base::time::SteadyTime;
+
+/// A random number. Falls back to the clock if there is no entropy.
+pub fn draw() -> u64 {
+    rng::nonzero_u64().unwrap_or_else(|_no_entropy| SteadyTime::now().as_millis())
+}

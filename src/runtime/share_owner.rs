@@ -1,0 +1,83 @@
+//! Identifies the device, token, user or visitor that a share of the node's pools belongs to.
+
+use std::net::IpAddr;
+
+use ringfort_base::checksum;
+
+/// The leading 24 bits of a visitor's `Share::number`, by which other nodes recognise it too.
+const VISITOR_PREFIX: u64 = 0x76_6973;
+/// The leading 24 bits of a user's `Share::number`.
+const USER_PREFIX: u64 = 0x75_7372;
+const HASH_BITS: u32 = 40;
+
+/// The caller, or group of callers, that a share belongs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Owner {
+    /// The hash of its fleet and id, so that all tokens of a device have one share.
+    Device(u64),
+    Token(u64),
+    /// A signed-in user of the app's pages.
+    User(u64),
+    /// A network address that calls the app's public paths.
+    Visitor(u64),
+    AllVisitors,
+}
+
+impl Owner {
+    pub fn device(fleet: &str, id: &str) -> Self {
+        Self::Device(checksum::sha256_u64(&[
+            fleet.as_bytes(),
+            b"/",
+            id.as_bytes(),
+        ]))
+    }
+
+    pub fn user(id: &str) -> Self {
+        Self::User(with_prefix(
+            USER_PREFIX,
+            checksum::sha256_u64(&[id.as_bytes()]),
+        ))
+    }
+
+    /// An IPv6 client counts by its /64 network, within which it can change its address at will.
+    pub fn visitor(address: IpAddr) -> Self {
+        let hash = match address.to_canonical() {
+            IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
+            IpAddr::V6(address) => checksum::sha256_u64(&[address.octets().split_at(8).0]),
+        };
+        Self::Visitor(with_prefix(VISITOR_PREFIX, hash))
+    }
+
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::Device(_) => "this device",
+            Self::Token(_) => "this token",
+            Self::User(_) => "this user",
+            Self::Visitor(_) => "this visitor's address",
+            Self::AllVisitors => "the group of all visitors",
+        }
+    }
+
+    pub(crate) fn volume_advice(self) -> &'static str {
+        match self {
+            Self::Device(_) => "; its fleet's `volume` sets that",
+            Self::Token(_) => "; `token_volume` in the configuration sets that",
+            Self::User(_) | Self::Visitor(_) | Self::AllVisitors => "",
+        }
+    }
+}
+
+fn with_prefix(prefix: u64, hash: u64) -> u64 {
+    prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
+}
+
+/// Whether a [`Share::number`](crate::share::Share::number) is a user's or a visitor's.
+pub fn is_number_of_browser(number: u64) -> bool {
+    [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
+}
+
+/// Whether a [`Share::number`](crate::share::Share::number) is a visitor's. The hash of one device
+/// in 16 million matches too.
+pub fn is_number_of_visitor(number: u64) -> bool {
+    number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
+}
