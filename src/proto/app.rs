@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::secret::Secret;
+use crate::secret::Secret;
 use ringfort_base::id::BucketId;
 
 pub mod archive;

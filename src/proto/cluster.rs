@@ -1,6 +1,7 @@
 //! The cluster cores decide on membership, ring transitions, handoff, anti-entropy and the purge of
 //! tombstones. The crate `cluster` drives them.
 
+pub mod address;
 pub mod clock;
 pub mod durability;
 pub mod exchange;

@@ -14,23 +14,22 @@ use crate::access::audit::{Attribution, Chain, Log, Outcome, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
 use crate::app::AppCommand;
+use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
-use crate::cluster::ring::transition;
-use crate::control::format::Format;
 use crate::control::layout::Staged;
 use crate::control::members::{Change, Invite, LayoutCommit, Member};
 use crate::control::part::Pause;
-use crate::control::rejection::Reason;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
 use crate::hub::HubCommand;
-use crate::kv::bucket::{Definition, OutOfRange, Word, word};
+use crate::kv::bucket::Definition;
+use crate::level::{Format, Level};
+use crate::refusal::Refused;
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
-use crate::tasks::TaskError;
 use crate::tasks::state::{TaskCommand, Tasks};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
@@ -44,6 +43,7 @@ mod audit_text;
 mod buckets;
 pub mod bytes;
 pub mod copy;
+pub mod credential;
 pub mod difference;
 mod documents;
 pub mod election;
@@ -52,19 +52,21 @@ pub mod fleets;
 mod floors;
 pub mod format;
 pub mod history;
+mod hub;
 pub mod layout;
+pub mod maker;
 pub mod members;
+mod migrate;
 pub mod orphans;
 pub mod part;
 mod precondition;
 pub mod recovery;
 mod registers;
-pub mod rejection;
 pub mod replace;
 pub mod restore;
 pub mod schemas;
-pub mod secret;
 pub mod settings;
+pub mod sign_on;
 mod sinks;
 mod site;
 mod sources;
@@ -412,26 +414,6 @@ impl Command {
     }
 }
 
-/// The result of a successful command. It is sent between nodes, so variants are appended, never
-/// reordered.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Applied {
-    Made,
-    Changed,
-    Unchanged,
-    Removed,
-    TokenAdded(u64),
-    InviteAdded(u64),
-    /// A node was admitted with this id.
-    Admitted(NodeId),
-    /// The node was already admitted with this id.
-    AdmittedBefore(NodeId),
-    /// Only the audit log changed.
-    Noted,
-    /// A document has a new version with this number.
-    VersionAdded(u64),
-}
-
 impl Applied {
     fn outcome(self) -> Option<Outcome> {
         match self {
@@ -446,108 +428,6 @@ impl Applied {
             Self::Noted => Some(Outcome::Noted),
         }
     }
-}
-
-/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never
-/// reordered.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Refused {
-    #[error("there is no {what} `{name}`")]
-    NotFound {
-        #[serde(deserialize_with = "word")]
-        what: Word,
-        name: String,
-    },
-    #[error("there is already a {what} `{name}`")]
-    Taken {
-        #[serde(deserialize_with = "word")]
-        what: Word,
-        name: String,
-    },
-    #[error(transparent)]
-    OutOfRange(#[from] OutOfRange),
-    #[error("{0}")]
-    BadName(String),
-    #[error(
-        "bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket"
-    )]
-    KindFixed(String),
-    #[error("there are {max} {what} already, which is the most; remove one first")]
-    Full {
-        #[serde(deserialize_with = "word")]
-        what: Word,
-        max: usize,
-    },
-    /// The cluster is already bootstrapped.
-    #[error("this cluster is already bootstrapped")]
-    Begun,
-    /// The first user already exists.
-    #[error("this cluster has a user already; sign in, or have an admin add you")]
-    Claimed,
-    #[error(
-        "user `{0}` is the last admin; make another one first, or use `ringfort user` as the node's owner on its own \
-         machine"
-    )]
-    LastAdmin(String),
-    #[error("this cluster has not begun; nothing was changed; start its first node")]
-    NotBegun,
-    /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot
-    /// distinguish them.
-    #[error(
-        "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
-         another with `ringfort invite`"
-    )]
-    NotInvited,
-    #[error(transparent)]
-    Layout(#[from] transition::Refused),
-    #[error(
-        "machine {0} is the last that owns data; nothing was changed; let another node join first"
-    )]
-    LastNode(NodeId),
-    /// Acked writes may exist only on this node.
-    #[error(
-        "in {partitions} of 256 partitions too few others have what was acked; without machine {node} it would be lost; \
-         nothing was changed; bring the node back, or remove it with `--accept-loss`"
-    )]
-    WouldLose { node: NodeId, partitions: usize },
-    #[error(
-        "machine {new} cannot take the place of machine {old}: the old one has to own data, the new one must not own any yet \
-         and needs a weight; nothing was changed; see `ringfort members`"
-    )]
-    Unfit { old: NodeId, new: NodeId },
-    #[error(
-        "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and \
-         commit that",
-        staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
-    )]
-    NoPlan { given: u64, staged: Option<u64> },
-    /// Another node was ordered to leave meanwhile, so the operator must check again.
-    #[error(
-        "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
-    )]
-    Outrun,
-    #[error(
-        "machine {0} is still a member; nothing was changed; remove it first if it is gone for ever"
-    )]
-    StillMember(NodeId),
-    #[error(
-        "the cluster is in generation {known} already, {given} is not above it; nothing was changed"
-    )]
-    OldGeneration { given: u64, known: u64 },
-    #[error("{0}; nothing was changed")]
-    Update(String),
-    #[error(transparent)]
-    Task(#[from] TaskError),
-    #[error("{0}; nothing was changed")]
-    Level(String),
-    #[error("{text}; nothing was changed")]
-    Rejected {
-        reason: Reason,
-        text: String,
-        /// The input that is at fault. Only the node that found the fault knows it.
-        #[serde(skip)]
-        field: Option<Box<str>>,
-    },
 }
 
 /// Precedes the buckets and key prefixes of a limited token, which end its audit text.
@@ -660,7 +540,7 @@ impl State {
 
         let concerns_access = command.concerns_access();
         let is_audited = command.is_audited();
-        let is_of_session = self.level() >= format::Level::FOUR
+        let is_of_session = self.level() >= Level::FOUR
             && !concerns_access
             && (record
                 .as_ref()

@@ -1,7 +1,6 @@
 //! The diagnostic types that peer messages carry. The logic that uses them is in the crate
 //! `observe`.
 
-pub mod alarm_code;
 pub mod dates;
 pub mod diagnosis;
 pub mod facts;

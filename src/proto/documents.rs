@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::rejection::{Reason, invalid_field};
-use crate::control::{Applied, Refused};
+use crate::applied::Applied;
 use crate::kv::key;
+use crate::refusal::{Reason, Refused, invalid_field};
 use crate::tasks::schedule::tick_text;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::BUCKET_NAME_BYTES_MAX;

@@ -10,7 +10,9 @@
 //! simulator (`tests/sim`) drives the same code with a simulated network, disk and clock.
 
 pub mod access;
+pub mod alarm_code;
 pub mod app;
+pub mod applied;
 pub mod cache;
 pub mod change_log;
 pub mod cluster;
@@ -21,13 +23,22 @@ pub mod due;
 pub mod files;
 pub mod hub;
 pub mod kv;
+pub mod level;
 pub mod message;
 pub mod migrate;
 pub mod mutant;
+pub mod paxos;
 pub mod presence;
+pub mod privacy;
 pub mod queue;
+pub mod refusal;
 pub mod register;
+pub mod release_file;
 pub mod resource;
+pub mod restore_marker;
+pub mod retired;
+pub mod secret;
+pub mod sink_id;
 pub mod site;
 pub mod sources;
 pub mod tasks;

@@ -19,14 +19,14 @@ use crate::cluster::merkle::{BucketTree, Scope};
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
-use crate::kv::key::IndexKey;
 use crate::kv::object::apply::Refusal;
-use crate::kv::object::verified;
-use crate::kv::object::{Action, Basis, Condition, Object, Stamp};
+use crate::kv::object::{Action, Basis, Condition, Stamp};
 use crate::kv::rows;
-use crate::kv::strong::operation;
-use crate::kv::strong::wire::{Answer, Decided, StrongRequest};
+use crate::kv::wire::{Sealed, WireKey};
+use crate::paxos::operation;
+use crate::paxos::wire::{Answer, Decided, StrongRequest};
 use crate::queue::request::{QueueRequest, QueueResponse};
+use crate::retired::Retired;
 use crate::site::exchange::News;
 use crate::tasks::scheduler::{TaskRequest, TaskResponse};
 use crate::watch::feed::{Cursor, Page};
@@ -41,59 +41,6 @@ const REQUEST_TAG: &[u8] = b"question";
 const RESPONSE_TAG: &[u8] = b"answer";
 const NOTICE_TAG: &[u8] = b"word";
 const VOUCHED_TAG: &[u8] = b"vouched";
-
-/// An index key on the wire. [`WireKey::get`] validates it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WireKey(Blob);
-
-impl From<&IndexKey> for WireKey {
-    fn from(key: &IndexKey) -> Self {
-        Self(Blob(bytes::Bytes::copy_from_slice(key.as_bytes())))
-    }
-}
-
-impl WireKey {
-    pub fn get(&self) -> Option<IndexKey> {
-        IndexKey::parse(&self.0.0)
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.0.0.len()
-    }
-}
-
-/// An object on the wire, in its stored form: the checksum also covers its key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sealed(Blob);
-
-impl Sealed {
-    pub fn of(key: &IndexKey, object: &Object) -> Self {
-        Self(Blob(object.encode(key).into()))
-    }
-
-    /// Fails if the bytes are corrupt or were sealed for another key.
-    pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
-        codec::verify(key.as_bytes(), self.as_bytes())?;
-        verified::object(&self.0.0)
-    }
-
-    /// `bytes` come from [`Object::encode`].
-    pub fn of_encoded(bytes: bytes::Bytes) -> Self {
-        Self(Blob(bytes))
-    }
-
-    pub fn as_bytes(&self) -> &[u8] {
-        &self.0.0
-    }
-
-    pub fn len(&self) -> usize {
-        self.0.0.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.0.is_empty()
-    }
-}
 
 /// A write that is forwarded to an owner, which may mint its version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,7 +73,7 @@ pub struct Merge {
 impl Merge {
     /// An upper bound on its bytes on the wire.
     pub fn approx_size(&self) -> usize {
-        self.key.0.0.len() + self.object.len() + 32
+        self.key.len() + self.object.len() + 32
     }
 }
 
@@ -277,11 +224,6 @@ pub enum Request {
     ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
-/// Fills a variant that is no longer sent, because variants are numbered by position. It never
-/// decodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Retired {}
-
 /// The sum of the Merkle entries that a scope has in a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSum {
@@ -343,7 +285,7 @@ pub enum Why {
 pub enum Holding {
     Nothing,
     Object {
-        /// [`Object::fingerprint`].
+        /// [`Object::fingerprint`](crate::kv::object::Object::fingerprint).
         digest: u64,
         /// Bytes of the readable values.
         size: u64,

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::secret::Secret;
 use crate::kv::bucket::Definition;
+use crate::secret::Secret;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::ClusterId;
 

@@ -23,9 +23,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::AuditRecord;
-use crate::migrate;
 use ringfort_base::{checksum, codec, schema, time};
 
+pub mod migrate;
 pub mod record;
 #[cfg(test)]
 mod tests;
@@ -83,7 +83,7 @@ pub struct Entry {
     /// cannot gain a field; see [`Log::records`].
     #[serde(skip)]
     pub record: AuditRecord,
-    /// The entry was written without a record, so [`migrate::audit`] has derived one from its text.
+    /// The entry was written without a record, so [`migrate`] has derived one from its text.
     #[serde(skip)]
     is_derived: bool,
 }
@@ -98,7 +98,7 @@ impl Entry {
         outcome: Outcome,
     ) -> Self {
         let is_derived = record.is_none();
-        let record = record.unwrap_or_else(|| migrate::audit::record(&what));
+        let record = record.unwrap_or_else(|| migrate::record(&what));
         Self {
             seq,
             by,

@@ -5,8 +5,10 @@ use super::{
     App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS,
     VERSIONS_MAX,
 };
-use crate::control::format::Level;
-use crate::control::{Applied, Command, Refused, State};
+use crate::applied::Applied;
+use crate::control::{Command, State};
+use crate::level::Level;
+use crate::refusal::Refused;
 use crate::tasks::definition::Document;
 use crate::tasks::state::{Change, TaskCommand};
 use ringfort_base::codec;

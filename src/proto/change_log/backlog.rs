@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::entry::{EntryId, Segment, SinkId, Sinks, Slot};
+use super::entry::{EntryId, Segment, Sinks, Slot};
 use super::progress::{Ledger, Outcome, Progress};
 use super::tally::Tally;
+use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, PartitionId};
 
 /// How long a node waits before it sends a partition that it has taken over. Meanwhile the former

@@ -10,14 +10,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::kv::bucket::LOG_BIT;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::key::IndexKey;
+use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, Incarnation, NodeId, PartitionId};
 use ringfort_base::{checksum, time};
 
-/// Set in the id of a bucket that holds a log. The last byte of each key in it is the key's
-/// partition.
-pub const LOG_BIT: u32 = 1 << 31;
 pub const ENTRY: u8 = b'e';
 pub const PROGRESS: u8 = b'p';
 /// The low bits of an entry's number are its count. The rest name its addressees, so no range of a
@@ -200,10 +199,6 @@ pub fn weight(id: &str) -> u64 {
     let [b0, b1, b2, b3, ..] = checksum::sha256(&[id.as_bytes()]);
     u32::from_be_bytes([b0, b1, b2, b3]).into()
 }
-
-/// Identifies one bucket of one sink. Ids rise and are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct SinkId(pub u32);
 
 /// The sinks that are to get an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::entry::{Addressees, EntryId, Segment, SinkId, Sinks};
+use super::entry::{Addressees, EntryId, Segment, Sinks};
 use super::tally::Tally;
 use crate::kv::causal::Dot;
 use crate::kv::object::Object;
 use crate::mutant::Mutant;
+use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 
 const VERSION: u8 = 1;

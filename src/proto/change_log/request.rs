@@ -3,9 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::change::Change;
-use super::entry::{EntryId, Segment, SinkId};
+use super::entry::{EntryId, Segment};
 use super::progress::Progress;
 use super::tally::Tally;
+use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 

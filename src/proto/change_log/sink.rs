@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::entry::SinkId;
-use crate::control::Refused;
-use crate::control::rejection::invalid_field;
-use crate::control::secret::Secret;
+use crate::refusal::{Refused, invalid_field};
+use crate::secret::Secret;
+use crate::sink_id::SinkId;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
 use ringfort_base::{schema, units};

@@ -12,7 +12,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::members::is_address;
+use crate::cluster::address::is_address;
 use ringfort_base::limits::{JOIN_TOKEN_CHARS_MAX, NODE_ADDRESSES_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};

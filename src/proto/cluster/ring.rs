@@ -1,11 +1,6 @@
-//! The ring places keys on nodes. This file maps a key to its partition. The submodules map a
-//! partition to its owners, and change owners so that no read misses an acked write
-//! (docs/internals/ownership.md).
-
-use crate::change_log::entry::LOG_BIT;
-use crate::kv::bucket::{PLACED_BIT, PartitionBy};
-use ringfort_base::checksum;
-use ringfort_base::id::{BucketId, PartitionId};
+//! The ring places partitions on nodes. Its modules map a partition to its owners, and change
+//! owners so that no read misses an acked write (docs/internals/ownership.md).
+//! [`crate::kv::partition`] maps a key to its partition.
 
 pub mod claim;
 pub mod health;
@@ -17,85 +12,3 @@ pub mod sources;
 pub mod survives;
 pub mod transition;
 pub mod what_if;
-
-/// The partition of a key: the top byte of SHA-256 over the bucket's number and the key, so that
-/// the keys of one bucket spread over all owners. With [`PartitionBy::Prefix`], only the bytes
-/// before the first `/` count.
-///
-/// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
-pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
-    if bucket.0 & (LOG_BIT | PLACED_BIT) != 0 {
-        return PartitionId(key.last().copied().unwrap_or_default());
-    }
-    let [top, ..] = position_of(bucket, key).to_be_bytes();
-    PartitionId(top)
-}
-
-/// The partition of all keys that begin with `prefix`, if they share one.
-pub fn partition_of_all(bucket: BucketId, prefix: &[u8]) -> Option<PartitionId> {
-    (PartitionBy::of(bucket) == PartitionBy::Prefix && prefix.contains(&b'/'))
-        .then(|| partition_of(bucket, prefix))
-}
-
-/// A key's position on the ring. Its top byte is the partition.
-pub fn position_of(bucket: BucketId, key: &[u8]) -> u64 {
-    match PartitionBy::of(bucket) {
-        PartitionBy::Key => hash_of(bucket, key),
-        PartitionBy::Prefix => hash_of(
-            bucket,
-            key.split(|byte| *byte == b'/').next().unwrap_or(key),
-        ),
-    }
-}
-
-/// Identifies a key without showing it.
-pub fn hash_of(bucket: BucketId, key: &[u8]) -> u64 {
-    let hash = u128::from_be_bytes(checksum::sha256_16(&[&bucket.0.to_be_bytes(), key]));
-    u64::try_from(hash >> 64).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{PartitionBy, partition_of, partition_of_all};
-    use ringfort_base::id::{BucketId, PartitionId};
-
-    #[test]
-    fn the_partition_of_a_key_never_changes() {
-        // Golden: data on disk is stored by partition.
-        assert_eq!(partition_of(BucketId(1), b"EDDF"), PartitionId(123));
-        assert_eq!(partition_of(BucketId(2), b""), PartitionId(67));
-    }
-
-    #[test]
-    fn a_prefix_keeps_its_keys_in_one_partition() {
-        let bucket = PartitionBy::Prefix.id(1);
-        for key in ["m7", "m7/", "m7/2027-01-02", "m7/a/b"] {
-            assert_eq!(
-                partition_of(bucket, key.as_bytes()),
-                PartitionId(219),
-                "golden: {key}"
-            );
-        }
-
-        assert_eq!(partition_of_all(bucket, b"m7/20"), Some(PartitionId(219)));
-        assert_eq!(
-            partition_of_all(bucket, b"m7"),
-            None,
-            "`m70/` begins so too"
-        );
-        assert_eq!(partition_of_all(BucketId(1), b"m7/"), None);
-    }
-
-    #[test]
-    fn keys_spread_evenly() {
-        let mut counts = [0_u32; 256];
-        for i in 0..25_600_u32 {
-            counts[usize::from(partition_of(BucketId(1), &i.to_be_bytes()).0)] += 1;
-        }
-        // 100 expected in each; 5 standard deviations are 50.
-        assert!(
-            counts.iter().all(|count| (50..=150).contains(count)),
-            "{counts:?}"
-        );
-    }
-}

@@ -1,11 +1,13 @@
 //! Applies the commands that change tokens, users and sessions.
 
-use crate::migrate::Rule;
 use std::collections::BTreeSet;
 
 use crate::access::scope::Scope;
-use crate::control::format::Level;
-use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
+use crate::applied::Applied;
+use crate::control::migrate::Rule;
+use crate::control::{Command, Session, SessionKey, State, Token, User};
+use crate::level::Level;
+use crate::refusal::Refused;
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
 
 /// Bounds the control state, which every node holds in memory.

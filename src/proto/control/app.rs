@@ -6,15 +6,16 @@ use crate::app::{
     App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX,
     SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
+use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
 use crate::cluster::ring::layout::Layout;
-use crate::control::format::Level;
-use crate::control::rejection::{Reason, invalid_field};
-use crate::control::secret::Secret;
-use crate::control::{Applied, Bucket, Refused, State};
+use crate::control::{Bucket, State};
 use crate::hub::OfferKind;
 use crate::kv::bucket::{Definition, Kind, PLACED_BIT};
 use crate::kv::key::IndexKey;
+use crate::level::Level;
+use crate::refusal::{Reason, Refused, invalid_field};
+use crate::secret::Secret;
 use crate::tasks::state::Change;
 use ringfort_base::id::BucketId;
 

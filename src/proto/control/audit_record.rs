@@ -370,7 +370,7 @@ mod tests {
     use crate::access::audit::record::Detail;
     use crate::access::fleet::{Definition, Pattern};
     use crate::control::fleets::Fleet;
-    use crate::control::format::Level;
+    use crate::level::Level;
 
     fn note(state: &mut State, what: &str) {
         let by = Attribution {

@@ -2,11 +2,11 @@
 //! names and numbers, never a secret.
 
 use crate::access::scope;
-use crate::control::difference::private;
 use crate::control::members::{Change, LayoutCommit, machine_label};
 use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Command, Token};
 use crate::kv::bucket::{Class, Definition, Kind};
+use crate::privacy::private;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_base::units::short_duration;
@@ -54,7 +54,7 @@ impl Command {
                 let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
                 format!(
                     "sets the groups of user `{name}` to {}",
-                    super::difference::private(&groups)
+                    crate::privacy::private(&groups)
                 )
             }
             Self::SetPassword { name, .. } => format!("gives user `{name}` another password"),

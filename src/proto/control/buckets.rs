@@ -1,14 +1,15 @@
 //! Applies the commands that change buckets.
 
 use crate::app::archive::archives_bucket;
+use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
-use crate::control::rejection::Reason;
-use crate::control::{Applied, Bucket, Refused, State};
+use crate::control::migrate::Rule;
+use crate::control::{Bucket, State};
 use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::key;
-use crate::migrate::Rule;
+use crate::refusal::{Reason, Refused};
 use crate::{cache, presence};
 
 use ringfort_base::id::BucketId;

@@ -4,8 +4,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::rejection::Reason;
-use super::{Applied, Refused, State};
+use super::State;
+use crate::applied::Applied;
+use crate::refusal::{Reason, Refused};
 use crate::tasks::definition::Definition;
 
 /// Why a copy refuses to contact a server.

@@ -8,6 +8,7 @@ use super::{Command, State};
 use crate::access::scope;
 use crate::change_log::sink::{self, SinkCommand};
 use crate::kv::bucket;
+use crate::privacy::private;
 use crate::sources;
 use crate::sources::state::{Put, SourceCommand};
 use crate::tasks::definition::Definition;
@@ -15,12 +16,6 @@ use crate::tasks::state::TaskCommand;
 use ringfort_base::units::short_duration;
 
 type Fields = Vec<(&'static str, String)>;
-
-/// Marks text that may name a place or a person of the customer. A bundle with pseudonyms hides all
-/// of it.
-pub fn private(text: &str) -> String {
-    format!("“{}”", text.replace(['“', '”'], "\""))
-}
 
 impl Command {
     /// Like [`Self::describe`], but with the old values if the command changes something in

@@ -1,8 +1,10 @@
 //! Applies the commands of documents, and creates the bucket that holds their old bodies.
 
-use super::{Applied, Refused, State};
+use super::State;
+use crate::applied::Applied;
 use crate::documents::{BUCKET, DocumentCommand, Documents};
 use crate::kv::bucket::Definition;
+use crate::refusal::Refused;
 
 impl State {
     pub(super) fn apply_to_documents(

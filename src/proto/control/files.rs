@@ -1,10 +1,10 @@
 //! Manages the internal bucket in which a file bucket keeps its chunks. Both have the same quorums.
 
-use super::rejection::Reason;
-use super::{Bucket, Refused, State};
+use super::{Bucket, State};
 use crate::cluster::ring::layout::Layout;
 use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind};
+use crate::refusal::{Reason, Refused};
 use ringfort_base::id::BucketId;
 
 fn chunks_like(files: &Definition) -> Definition {

@@ -1,16 +1,17 @@
 //! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is
 //! stored about a device.
 
-use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::difference::private;
-use super::rejection::Reason;
-use super::{Applied, Refused, State};
+use super::State;
 use crate::access::fleet::{self, Definition, Device, Pattern};
+use crate::applied::Applied;
+use crate::control::migrate::Rule;
 use crate::kv::key::check_bucket_name;
+use crate::privacy::private;
+use crate::refusal::{Reason, Refused};
 use ringfort_base::shared::Shared;
 use ringfort_base::size;
 
@@ -304,8 +305,9 @@ impl State {
 mod tests {
     use super::{FleetCommand, Lapse};
     use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
-    use crate::control::format::Level;
-    use crate::control::{Applied, Command, State};
+    use crate::applied::Applied;
+    use crate::control::{Command, State};
+    use crate::level::Level;
     use ringfort_base::codec;
 
     fn put(name: &str, keys: &[u8], read: &[&str]) -> Command {

@@ -6,9 +6,11 @@
 //! A restore sets it by the clock, which advances faster than numbers are used. A recovery raises
 //! it by a jump.
 
-use super::{Applied, Refused, State};
+use super::State;
+use crate::applied::Applied;
+use crate::control::migrate::Rule;
 use crate::kv::object::Stamp;
-use crate::migrate::Rule;
+use crate::refusal::Refused;
 use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::BucketId;

@@ -1,63 +1,20 @@
 //! The format level decides which commands, bucket kinds, records and peer messages a cluster may
 //! use. It only rises, and only when no machine runs a release below it or can go back to one.
 
-use serde::{Deserialize, Serialize};
-
 use crate::app::AppCommand;
+use crate::applied::Applied;
 use crate::control::members::MemberState;
-use crate::control::{Applied, Command, Refused, State};
-use crate::migrate;
+use crate::control::migrate;
+use crate::control::{Command, State};
+use crate::level::{Format, Level};
+use crate::refusal::Refused;
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
 use ringfort_base::id::NodeId;
-use ringfort_base::release::{self, OLDEST_PEER};
+use ringfort_base::release;
 
 #[cfg(test)]
 mod tests;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Level(pub u8);
-
-/// Each level at which this program serves, with its first release.
-const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
-
-impl Level {
-    /// The highest level that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is
-    /// migrated](migrate) before it serves.
-    pub const OLDEST: Self = Self(3);
-    /// The level with the formats that release 0.6.0 adds.
-    pub const FOUR: Self = Self(4);
-    /// The highest level that this program reads.
-    pub const NEWEST: Self = Self::FOUR;
-
-    /// Returns the highest level that a release reads, as far as this program knows. An unsupported
-    /// release gets the default level.
-    pub fn of(name: &str) -> Self {
-        let reached = FIRST_RELEASES
-            .into_iter()
-            .filter(|(_, first)| !release::is_newer(first, name));
-        reached.map(|(level, _)| level).max().unwrap_or_default()
-    }
-
-    /// This level with its first release. `None` for a level at which this program does not serve.
-    pub fn format(self) -> Option<Format> {
-        let (level, first) = FIRST_RELEASES
-            .into_iter()
-            .find(|(level, _)| *level == self)?;
-        Some(Format {
-            level,
-            release: first.to_owned(),
-        })
-    }
-}
-
-/// A level as it is stored. It names its release, so that an older program can report which release
-/// the cluster needs.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Format {
-    pub level: Level,
-    pub release: String,
-}
 
 impl Command {
     /// The level that the cluster must have before this command enters its log.

@@ -12,9 +12,11 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::format::Level;
-use crate::control::{Applied, Command, Refused, State};
+use crate::applied::Applied;
+use crate::control::{Command, State};
 use crate::kv::bucket::number_of;
+use crate::level::Level;
+use crate::refusal::Refused;
 
 /// Bounds the history to about 20 kB. A node that has missed more changes of the leader cannot be
 /// compared.

@@ -9,12 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::applied::Applied;
 use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::cluster::ring::plan::{Plan, Preview};
+use crate::control::State;
 use crate::control::members::{Change, LayoutCommit, Member, MemberState};
-use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::OutOfRange;
+use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
 

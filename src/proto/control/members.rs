@@ -11,11 +11,14 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::applied::Applied;
+use crate::cluster::address::{NODE_ADDRESS_BYTES_MAX, is_address};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::control::access::{check_name, check_node_name};
 use crate::control::part::{Drain, Part, Pause};
-use crate::control::{Applied, ClusterIdentity, Refused, State};
+use crate::control::{ClusterIdentity, State};
 use crate::kv::bucket::OutOfRange;
+use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{
     NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX,
@@ -27,8 +30,6 @@ pub(crate) mod tests;
 
 /// How many removed nodes are remembered by name. Their ids are never reused in any case.
 const REMOVED_NODES_MAX: usize = 256;
-/// The longest DNS name with a port, plus room for brackets and an IPv6 zone.
-const NODE_ADDRESS_BYTES_MAX: usize = 270;
 /// Bytes of the URL at which devices reach a node.
 const NODE_URL_BYTES_MAX: usize = 512;
 /// The most unexpired invites, whether used or not.
@@ -602,20 +603,6 @@ fn check_weight(weight: u32) -> Result<(), Refused> {
         .into());
     }
     Ok(())
-}
-
-/// Checks only the syntax of `host:port`.
-pub fn is_address(text: &str) -> bool {
-    let is_allowed =
-        |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | ':' | '[' | ']' | '%');
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-
-    text.len() <= NODE_ADDRESS_BYTES_MAX
-        && text.chars().all(is_allowed)
-        && !host.is_empty()
-        && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 /// These texts go into configurations, logs and pages, so they may contain no control characters or

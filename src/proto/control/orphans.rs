@@ -8,8 +8,7 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::State;
-use crate::change_log::entry::LOG_BIT;
-use crate::kv::bucket::{Definition, Kind, PLACED_BIT, PartitionBy, number_of};
+use crate::kv::bucket::{Definition, Kind, LOG_BIT, PLACED_BIT, PartitionBy, number_of};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
 use crate::{files, queue, register};

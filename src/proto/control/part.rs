@@ -9,10 +9,12 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::plan::Plan;
+use crate::control::State;
 use crate::control::members::{LayoutCommit, MemberState, machine_not_found};
-use crate::control::{Applied, Refused, State};
+use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::DRAIN_REASON_BYTES_MAX;
 

@@ -7,11 +7,12 @@
 use serde::Serialize;
 
 use super::fleets::FleetCommand;
-use super::rejection::Reason;
 use super::schemas::SchemaCommand;
-use super::{Applied, Command, Refused, State};
+use super::{Command, State};
 use crate::app::AppCommand;
+use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
+use crate::refusal::{Reason, Refused};
 use crate::sources::state::SourceCommand;
 use crate::tasks::state::TaskCommand;
 use ringfort_base::{checksum, codec};
@@ -123,10 +124,11 @@ fn digest(value: &impl Serialize) -> u64 {
 mod tests {
     use crate::access::audit::record::AuditRecord;
     use crate::access::audit::{Attribution, Via};
-    use crate::control::format::Level;
-    use crate::control::rejection::Reason;
-    use crate::control::secret::Secret;
-    use crate::control::{Applied, Command, Refused, State};
+    use crate::applied::Applied;
+    use crate::control::{Command, State};
+    use crate::level::Level;
+    use crate::refusal::{Reason, Refused};
+    use crate::secret::Secret;
     use ringfort_base::codec;
 
     fn state() -> State {

@@ -2,13 +2,14 @@
 //! good. Their last decisions are unknown. So recovery reuses nothing that they may have issued,
 //! and trusts nothing that rested on their reports.
 
-use crate::migrate::Rule;
 use std::collections::BTreeSet;
 
 use crate::access::audit::record::AuditAction;
 use crate::access::audit::{Attribution, Outcome};
+use crate::control::State;
 use crate::control::members::MemberState;
-use crate::control::{Refused, State};
+use crate::control::migrate::Rule;
+use crate::refusal::Refused;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 
@@ -147,9 +148,10 @@ mod tests {
 
     use super::Recovery;
     use crate::access::audit::{Attribution, Via};
+    use crate::control::State;
     use crate::control::layout::tests::grown;
     use crate::control::members::MemberState;
-    use crate::control::{Refused, State};
+    use crate::refusal::Refused;
     use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {

@@ -1,11 +1,12 @@
 //! Checks the definitions of strong buckets and registers, and keeps the floors of the registers'
 //! fences.
 
-use super::rejection::Reason;
-use super::{Applied, Bucket, Refused, State};
+use super::{Bucket, State};
+use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
+use crate::control::migrate::Rule;
 use crate::kv::bucket::{Definition, Kind, NO_TTL};
-use crate::migrate::Rule;
+use crate::refusal::{Reason, Refused};
 use crate::register::{REFUSED_TTL_MS, refused_bucket};
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::{BucketId, NodeId};

@@ -2,10 +2,11 @@
 //! the name of the existing bucket. Both are closed meanwhile. So an interruption leaves the old
 //! content whole, and no write is acknowledged that the switch would discard.
 
-use super::rejection::Reason;
+use super::State;
 use super::restore::{Unfinished, marker_of};
-use super::{Applied, Refused, State};
+use crate::applied::Applied;
 use crate::change_log::sink::log_bucket;
+use crate::refusal::{Reason, Refused};
 use ringfort_base::checksum;
 
 const STAGING_PREFIX: &str = "ringfort.restoring.";
@@ -93,10 +94,10 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::staging_bucket;
-    use crate::control::format::Level;
     use crate::control::restore::{RestoreCommand, Unfinished, marker_of};
     use crate::control::{Command, State};
     use crate::kv::bucket::{Definition, Kind};
+    use crate::level::Level;
 
     fn create(state: &mut State, name: &str, kind: Kind) {
         let definition = Definition {

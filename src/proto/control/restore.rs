@@ -12,14 +12,15 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::applied::Applied;
 use crate::control::copy::RestoredCopy;
-use crate::control::rejection::Reason;
-use crate::control::{Applied, Bucket, Command, Refused, State};
+use crate::control::{Bucket, Command, State};
+use crate::refusal::{Reason, Refused};
+use crate::restore_marker::{MARKER_PREFIX, is_marker};
 use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::BUCKETS_MAX;
 
-const MARKER_PREFIX: &str = "ringfort.unfinished-restore.";
 const WHOLE: &str = "all";
 /// Begins the column with the backup's time. No bucket name begins with this character.
 const OPENED_FROM: char = '=';
@@ -117,10 +118,6 @@ pub fn marker_of(bucket: Option<&str>) -> String {
             checksum::sha256_u64(&[bucket.as_bytes()])
         ),
     }
-}
-
-pub fn is_marker(bucket: &str) -> bool {
-    bucket.starts_with(MARKER_PREFIX)
 }
 
 /// Lists the first few names for a message.
@@ -330,9 +327,9 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
-    use crate::control::format::Level;
     use crate::control::{Command, State};
     use crate::kv::bucket::Definition;
+    use crate::level::Level;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BUCKETS_MAX;
 

@@ -6,13 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringfort_base::id::BucketId;
 use serde::{Deserialize, Serialize};
 
-use super::rejection::Reason;
-use super::{Applied, Bucket, Refused, State};
+use super::{Bucket, State};
+use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::index::{self, INDEXES_MAX, Index};
 use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
 use crate::kv::{key, pointer};
+use crate::refusal::{Reason, Refused};
+use crate::restore_marker;
 use crate::site;
 
 /// The most strong fields of one bucket. A read names them all in one header.
@@ -95,7 +97,7 @@ impl SchemaCommand {
                 let field = index.field.escape_debug();
                 format!(
                     "sets index `{name}` of bucket `{bucket}`: {of_type} at {}",
-                    super::difference::private(&field.to_string())
+                    crate::privacy::private(&field.to_string())
                 )
             }
             Self::RemoveIndex { bucket, name } => {
@@ -250,7 +252,7 @@ impl State {
     }
 
     fn user_bucket(&self, name: &str) -> Result<&Bucket, Refused> {
-        let is_hidden = key::is_internal_bucket(name) || super::restore::is_marker(name);
+        let is_hidden = key::is_internal_bucket(name) || restore_marker::is_marker(name);
         match self.buckets.get(name) {
             Some(bucket) if !is_hidden => Ok(bucket),
             Some(_) | None => Err(Refused::NotFound {

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use super::format::Level;
-use super::rejection::Reason;
-use super::secret::Secret;
-use super::{Applied, Refused, State, User};
-use crate::access::sign_on;
+use super::{State, User};
+use crate::applied::Applied;
+use crate::control::sign_on;
+use crate::level::Level;
+use crate::refusal::{Reason, Refused};
+use crate::secret::Secret;
 
 /// Room for a few certificate authorities as PEM text. Every node holds all values in memory.
 pub const VALUE_BYTES_MAX: usize = 32 * 1024;
@@ -79,9 +80,11 @@ impl State {
 mod tests {
     use super::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
     use crate::access::scope::Scope;
-    use crate::control::format::Level;
-    use crate::control::secret::Secret;
-    use crate::control::{Applied, Command, Refused, State, Token};
+    use crate::applied::Applied;
+    use crate::control::{Command, State, Token};
+    use crate::level::Level;
+    use crate::refusal::Refused;
+    use crate::secret::Secret;
     use ringfort_base::codec;
 
     fn empty() -> State {
@@ -134,7 +137,8 @@ mod tests {
 
     #[test]
     fn a_withdrawn_grant_ends_the_sessions_that_began_at_the_provider() {
-        use crate::access::{audit::Via, maker::IssuingAdmin};
+        use crate::access::audit::Via;
+        use crate::control::maker::IssuingAdmin;
         use crate::control::{Session, User};
 
         let mut state = empty();

@@ -1,18 +1,20 @@
 //! Applies the commands of sinks. A bucket has a log exactly while it has a sink.
 
-use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::rejection::{Reason, invalid_field};
-use super::secret::Secret;
-use super::{Applied, Bucket, Refused, State};
+use super::{Bucket, State};
+use crate::applied::Applied;
 use crate::change_log::backlog::Log;
-use crate::change_log::entry::{LOG_BIT, SinkId, Sinks};
+use crate::change_log::entry::Sinks;
 use crate::change_log::sink::{
     BUCKETS_MAX, Definition, Feed, SINKS_MAX, SITE, Sink, SinkCommand, log_bucket,
 };
-use crate::kv::bucket::{self, Kind};
+use crate::control::migrate::Rule;
+use crate::kv::bucket::{self, Kind, LOG_BIT};
 use crate::kv::key;
+use crate::refusal::{Reason, Refused, invalid_field};
+use crate::secret::Secret;
+use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 
@@ -175,7 +177,7 @@ impl State {
             .filter_map(|name| self.buckets.get_key_value(name))
         {
             if bucket.definition.kind == Kind::Strong && name != SITE {
-                crate::migrate::check_sink_of_strong_bucket(self)?;
+                crate::control::migrate::check_sink_of_strong_bucket(self)?;
             } else {
                 super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
             }
@@ -402,8 +404,8 @@ impl SinkCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::format::Level;
     use crate::control::{ClusterIdentity, Command};
+    use crate::level::Level;
     use ringfort_base::codec;
     use ringfort_base::id::{ClusterId, NodeId, PartitionId};
 

@@ -1,15 +1,17 @@
 //! Applies the commands of the second site, and keeps other commands from breaking its buckets.
 
-use crate::access::maker::is_site_invite_revoked;
-use crate::app::DeclaredBuckets;
-use crate::migrate::Rule;
 use std::collections::BTreeMap;
 
-use super::rejection::{Reason, invalid_field};
-use super::{Applied, Refused, State};
+use super::State;
+use crate::app::DeclaredBuckets;
+use crate::applied::Applied;
 use crate::change_log::sink::{self, BUCKETS_MAX, SITE};
+use crate::control::maker::is_site_invite_revoked;
+use crate::control::migrate::Rule;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
+use crate::refusal::{Reason, Refused, invalid_field};
+use crate::restore_marker;
 use crate::site::{Invite, Link, NO_TTL, Site, SiteCommand, Terms};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
@@ -103,7 +105,7 @@ impl State {
             return Err(invalid_field("buckets", format!("name 1 to {BUCKETS_MAX}")));
         }
         for name in &terms.buckets {
-            if key::check_bucket_name(name).is_err() || super::restore::is_marker(name) {
+            if key::check_bucket_name(name).is_err() || restore_marker::is_marker(name) {
                 return Err(invalid_field(
                     "buckets",
                     format!("`{}` is no bucket name", name.escape_debug()),

@@ -1,9 +1,10 @@
 //! Applies the commands of sources, and keeps other commands from breaking a source's task or
 //! bucket.
 
-use crate::control::format::Level;
-use crate::control::rejection::Reason;
-use crate::control::{Applied, Refused, State};
+use crate::applied::Applied;
+use crate::control::State;
+use crate::level::Level;
+use crate::refusal::{Reason, Refused};
 use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{Put, Source, SourceCommand};
 use crate::tasks::state::{Change, Task, TaskCommand};

@@ -1,9 +1,11 @@
 //! Applies the commands of tasks. The first task creates the ledger's bucket, and the removal of
 //! the last task removes it.
 
-use crate::control::{Applied, Refused, State};
+use crate::applied::Applied;
+use crate::control::State;
+use crate::control::migrate;
 use crate::kv::bucket::Definition;
-use crate::migrate;
+use crate::refusal::Refused;
 use crate::tasks::ledger;
 use crate::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
 use ringfort_base::limits::LEDGER_TTL_MS;

@@ -2,10 +2,12 @@
 
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, Chain, Outcome, Via};
 use crate::access::scope::Scope;
+use crate::applied::Applied;
 use crate::control::access::USER_SESSIONS_MAX;
-use crate::control::format::Level;
-use crate::control::{Applied, ClusterIdentity, Command, Refused, Session, State, Token, User};
+use crate::control::{ClusterIdentity, Command, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
+use crate::level::Level;
+use crate::refusal::Refused;
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
 
 fn begun() -> State {

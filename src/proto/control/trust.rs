@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::rejection::Reason;
-use crate::control::{Applied, Refused, State};
+use crate::applied::Applied;
+use crate::control::State;
+use crate::refusal::{Reason, Refused};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 

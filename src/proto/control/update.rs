@@ -15,10 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::applied::Applied;
+use crate::control::State;
 use crate::control::members::{Member, MemberState};
-use crate::control::{Applied, Refused, State};
+use crate::control::migrate;
 use crate::hub::OfferKind;
-use crate::migrate;
+use crate::refusal::Refused;
+use crate::release_file::ReleaseFile;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
 
@@ -55,13 +58,6 @@ pub struct Rollout {
     pub begun_ms: u64,
     pub stage: Stage,
     pub machines: BTreeMap<NodeId, Progress>,
-}
-
-/// Identifies the signed file that every machine must have.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReleaseFile {
-    pub bytes: u64,
-    pub sha256: [u8; 32],
 }
 
 /// Stored: variants are appended, never reordered.

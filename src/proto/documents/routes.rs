@@ -224,7 +224,7 @@ impl Rule {
             .next()
             .and_then(|authority| authority.rsplit('@').next())
             .unwrap_or_default();
-        crate::control::difference::private(&format!("{scheme}://{server}"))
+        crate::privacy::private(&format!("{scheme}://{server}"))
     }
 
     /// The bucket that it reads from.

@@ -4,8 +4,9 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::{Content, DocumentCommand, Documents, Draft, parse_time};
-use crate::control::rejection::Reason;
-use crate::control::{Applied, Command, Refused, State};
+use crate::applied::Applied;
+use crate::control::{Command, State};
+use crate::refusal::{Reason, Refused};
 use ringfort_base::codec::{self, Blob};
 
 const DAY_MS: u64 = 86_400_000;

@@ -8,10 +8,10 @@ use super::{
     RECORDS_MAX, REQUEST_LIFETIME_MS, RequestStatus, VersionId,
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
-use crate::control::format::Level;
-use crate::control::update::ReleaseFile;
-use crate::control::update::preview::{Origin, Preview};
+use crate::control::update::preview::Origin;
 use crate::control::{Command, State};
+use crate::level::Level;
+use crate::release_file::{Preview, ReleaseFile};
 use ringfort_base::{codec, time};
 
 fn request(id: &str, at_ms: u64) -> HubCommand {

@@ -3,7 +3,6 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::change_log::entry::LOG_BIT;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{REPLICAS_MAX, TTL_MS_MAX};
 
@@ -15,7 +14,7 @@ pub enum Kind {
     Siblings,
     /// The write with the higher hybrid stamp wins. For data with a single writer.
     Lww,
-    /// The owners agree on each write: see `kv::strong`.
+    /// The owners agree on each write: see `paxos`.
     Strong,
     /// Strong keys that only `register` writes.
     Register,
@@ -51,6 +50,9 @@ impl Kind {
 /// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to
 /// place a key.
 const PREFIX_BIT: u32 = 1 << 30;
+/// Set in the id of a bucket that holds a log. The last byte of each key in it is the key's
+/// partition.
+pub const LOG_BIT: u32 = 1 << 31;
 /// Marks the id of an internal bucket whose keys share the partitions of another bucket's keys. As
 /// in a log, the last byte of each key is its partition. It needs format level 4.
 pub const PLACED_BIT: u32 = 1 << 29;

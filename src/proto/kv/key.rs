@@ -6,7 +6,7 @@
 
 use smallvec::SmallVec;
 
-use crate::cluster::ring;
+use crate::kv::partition::partition_of;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, KEY_BYTES_MAX};
 
@@ -80,11 +80,7 @@ pub const INDEX_KEY_PREFIX_BYTES: usize = 5;
 
 impl IndexKey {
     pub fn new(bucket: BucketId, key: &Key) -> Self {
-        Self::in_partition(
-            ring::partition_of(bucket, key.as_bytes()),
-            bucket,
-            key.as_bytes(),
-        )
+        Self::in_partition(partition_of(bucket, key.as_bytes()), bucket, key.as_bytes())
     }
 
     /// A range bound within one partition. `key` may be empty.
@@ -103,8 +99,7 @@ impl IndexKey {
         let [partition, b0, b1, b2, b3] = *prefix;
         let bucket = BucketId(u32::from_be_bytes([b0, b1, b2, b3]));
         let fits = !key.is_empty() && key.len() <= KEY_BYTES_MAX;
-        (fits && ring::partition_of(bucket, key).0 == partition)
-            .then(|| Self(SmallVec::from(bytes)))
+        (fits && partition_of(bucket, key).0 == partition).then(|| Self(SmallVec::from(bytes)))
     }
 
     /// Takes already validated bytes from one of this node's records. Hashing them again would

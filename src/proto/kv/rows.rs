@@ -16,7 +16,7 @@ use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, merge};
 use crate::kv::quorum::Quorum;
 use crate::kv::strong::cell;
-use crate::message::Sealed;
+use crate::kv::wire::Sealed;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 

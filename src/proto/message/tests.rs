@@ -1,8 +1,9 @@
 //! The encoding of peer messages.
 
-use super::{Holding, Request, RequestFrame, Response, ResponseFrame, Sealed, WireKey};
+use super::{Holding, Request, RequestFrame, Response, ResponseFrame};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Object, Stamp};
+use crate::kv::wire::{Sealed, WireKey};
 use ringfort_base::id::BucketId;
 
 #[test]

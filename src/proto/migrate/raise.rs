@@ -2,10 +2,10 @@
 //! Every node takes these steps, and repeating one changes nothing. They are commands that release
 //! 0.5.0 applies in the same way, because a peer may run it.
 
-use crate::control::format::Level;
 use crate::control::members::{Announcement, Change, Member};
 use crate::control::update::{Progress, Rollout, UpdateCommand};
 use crate::control::{Command, State};
+use crate::level::Level;
 use ringfort_base::id::NodeId;
 use ringfort_base::release::{self, OLDEST_PEER};
 

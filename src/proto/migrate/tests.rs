@@ -3,15 +3,17 @@
 
 use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
+use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
-use crate::control::format::{Format, Level};
 use crate::control::members::Change;
 use crate::control::members::tests::{admission, begun};
 use crate::control::schemas::SchemaCommand;
 use crate::control::update::preflight::{self, Unsupported};
-use crate::control::update::{Progress, ReleaseFile, Rollout, Stage, Update, UpdateCommand};
-use crate::control::{Applied, Command, State};
+use crate::control::update::{Progress, Rollout, Stage, Update, UpdateCommand};
+use crate::control::{Command, State};
 use crate::kv::index;
+use crate::level::{Format, Level};
+use crate::release_file::ReleaseFile;
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::release;

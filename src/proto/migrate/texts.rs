@@ -5,42 +5,10 @@
 #[cfg(test)]
 mod tests;
 
-use super::audit;
+use crate::access::audit::migrate::{number_after, record, resources};
 use crate::access::audit::record::AuditAction;
 use crate::diagnostics::facts::{CrashCause, EventFacts};
-use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
-
-/// Returns the resources that a sentence names, as in "bucket `meters`".
-pub(super) fn resources(text: &str) -> Vec<Resource> {
-    let outside = text.split('`').step_by(2);
-    let quoted = text.split('`').skip(1).step_by(2);
-    let named = outside.zip(quoted).filter_map(|(before, name)| {
-        // A token may have its number before its name.
-        let is_number = |word: &str| {
-            word.strip_suffix(',')
-                .is_some_and(|it| it.parse::<u64>().is_ok())
-        };
-        let word = before
-            .strip_suffix(' ')?
-            .rsplit([' ', '('])
-            .find(|word| !is_number(word))?;
-        Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
-    });
-
-    let app = text.contains("he app").then_some(Resource::APP);
-    let site = text.contains("second site").then_some(Resource::SITE);
-    named.chain(app).chain(site).collect()
-}
-
-pub(super) fn number_after(text: &str, phrase: &str) -> Option<u64> {
-    text.split_once(phrase)?
-        .1
-        .split(|c: char| !c.is_ascii_digit())
-        .next()?
-        .parse()
-        .ok()
-}
 
 /// Derives the facts of a timeline entry from its text. `kind` is the name of the entry's kind.
 pub fn event_facts(kind: &str, text: &str) -> EventFacts {
@@ -50,7 +18,7 @@ pub fn event_facts(kind: &str, text: &str) -> EventFacts {
     };
     match kind {
         "ordered" => {
-            facts = audit::record(text.split_once(": ").map_or(text, |(_author, what)| what)).into()
+            facts = record(text.split_once(": ").map_or(text, |(_author, what)| what)).into()
         }
         "data_changed" => facts.action = Some(data_action(text)),
         "config_reloaded" => facts.action = Some(AuditAction::Change),

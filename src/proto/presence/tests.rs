@@ -3,13 +3,14 @@
 use super::roster::Roster;
 use super::table::Table;
 use super::*;
-use crate::control::format::Level;
-use crate::control::{Applied, Command, State};
+use crate::applied::Applied;
+use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Actor;
 use crate::kv::map::KeyedAdds;
 use crate::kv::object::apply::{Outcome, apply};
 use crate::kv::object::{Action, Basis, Condition, Memory, NewVersion, Update};
+use crate::level::Level;
 use ringfort_base::id::{Incarnation, OpId};
 
 fn row(node: u64, value: &'static str) -> Row {

@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::access::audit::{Attribution, Via};
-use crate::control::format::Level;
 use crate::control::layout::tests::grown;
 use crate::control::members::Change;
 use crate::control::part::Part;
 use crate::control::recovery::Recovery;
 use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
+use crate::level::Level;
 use crate::tasks::TaskError;
 use crate::tasks::definition::On;
 use crate::tasks::program::Program;

@@ -15,11 +15,11 @@ use super::Terms;
 use super::first_link::Contents;
 use crate::change_log::change::{Cause, Change};
 use crate::change_log::pace;
-use crate::control::format::Level;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
 use crate::kv::map;
 use crate::kv::object::{self, Content, Object, Sibling, Stamp, coding, merge};
+use crate::level::Level;
 use crate::mutant::Mutant;
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob, DecodeError};
@@ -36,7 +36,7 @@ pub const KEYS_MAX: usize = 500;
 /// The most differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
 /// The format level that every site accepts. At level 4, records also have [notes](map::KeyedAdds).
-pub const LEVEL: Level = crate::migrate::LEVEL_ONE;
+pub const LEVEL: Level = crate::level::LEVEL_ONE;
 /// Each correction of the offset between the sites' clocks is a change of the control state, so a
 /// smaller error stays.
 const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
@@ -303,7 +303,7 @@ pub type Granted = (u64, Result<Vec<Compared>, String>);
 pub enum Call {
     /// Asks for the terms of the invite.
     Offer,
-    Retired1(crate::message::Retired),
+    Retired1(crate::retired::Retired),
     Beat(Report),
     /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for
     /// the floors.

@@ -5,12 +5,12 @@ use super::invite::{self, Code};
 use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
 use crate::change_log::change::Cause;
 use crate::change_log::sink::SITE;
-use crate::control::format::Level;
-use crate::control::secret::Secret;
 use crate::control::{ClusterIdentity, Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
+use crate::level::Level;
+use crate::secret::Secret;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, PartitionId};
 

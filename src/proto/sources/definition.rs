@@ -3,10 +3,10 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::rejection::{Reason, invalid_field};
-use crate::control::secret::Secret;
-use crate::control::{Refused, restore};
 use crate::kv::key::check_bucket_name;
+use crate::refusal::{Reason, Refused, invalid_field};
+use crate::restore_marker;
+use crate::secret::Secret;
 use crate::tasks::definition as task;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::schema;
@@ -148,7 +148,7 @@ impl Document {
     /// Checks the fields and fills in the defaults. The error names the field.
     pub fn parse(&self) -> Result<Definition, Refused> {
         check_bucket_name(&self.bucket).map_err(|error| invalid("bucket", error))?;
-        if restore::is_marker(&self.bucket) {
+        if restore_marker::is_marker(&self.bucket) {
             return Err(invalid("bucket", "this name is reserved for restores"));
         }
 

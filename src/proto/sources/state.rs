@@ -7,8 +7,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::difference::private;
-use crate::control::secret::Secret;
+use crate::privacy::private;
+use crate::secret::Secret;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::{Definition, TableOptions};

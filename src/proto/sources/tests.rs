@@ -2,9 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::control::format::Level;
-use crate::control::{Applied, ClusterIdentity, Command, Refused, State};
+use crate::applied::Applied;
+use crate::control::{ClusterIdentity, Command, State};
 use crate::kv::bucket;
+use crate::level::Level;
+use crate::refusal::Refused;
 use ringfort_base::id::BucketId;
 
 use crate::sources::definition::Document;

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::lives::Lives;
-use crate::control::Applied;
-use crate::control::difference::private;
+use crate::applied::Applied;
 use crate::kv::key;
 use crate::mutant::Mutant;
+use crate::privacy::private;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{Definition, On};
 use crate::tasks::ledger::{End, Outcome, Row, Rows, Try};

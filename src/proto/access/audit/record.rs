@@ -4,7 +4,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::update::preview::Preview;
+use crate::release_file::Preview;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
 
@@ -86,7 +86,7 @@ pub enum AuditAction {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
     Release(Box<Preview>),
-    /// Binds an invite to the credential of the admin who created it; see [`crate::access::maker`].
+    /// Binds an invite to the credential of the admin who created it; see [`crate::control::maker`].
     Invite {
         reference: String,
         stamp: String,

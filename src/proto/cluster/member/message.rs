@@ -9,9 +9,9 @@
 use foca::Header;
 use serde::{Deserialize, Serialize};
 
+use crate::alarm_code::CodeSet;
 use crate::cluster::durability::DurablePositions;
 use crate::cluster::member::identity::Id;
-use crate::diagnostics::alarm_code::CodeSet;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::release;
@@ -232,8 +232,8 @@ mod tests {
         Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving,
         decode, encode,
     };
+    use crate::alarm_code::{CODES, CodeSet};
     use crate::cluster::durability::{DurablePositions, Reach};
-    use crate::diagnostics::alarm_code::{CODES, CodeSet};
     use ringfort_base::id::{ClusterId, NodeId};
     use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
 

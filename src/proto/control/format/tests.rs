@@ -1,10 +1,13 @@
 //! When the level may rise, whom it keeps out, and its stored bytes.
 
-use crate::control::format::Level;
+use crate::applied::Applied;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change};
-use crate::control::update::{Progress, ReleaseFile, UpdateCommand};
-use crate::control::{Applied, Command, Refused, State};
+use crate::control::update::{Progress, UpdateCommand};
+use crate::control::{Command, State};
+use crate::level::Level;
+use crate::refusal::Refused;
+use crate::release_file::ReleaseFile;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
@@ -196,7 +199,7 @@ fn prefix_buckets_and_staged_restores_have_these_bytes() {
 fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
     use crate::access::scope::Scope;
     use crate::app::AppCommand::SetSecret;
-    use crate::control::secret::Secret;
+    use crate::secret::Secret;
 
     let secret = || Secret::new("s".to_owned());
     let commands = [

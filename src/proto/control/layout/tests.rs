@@ -7,12 +7,14 @@ use proptest::prelude::{any, prop};
 use proptest::proptest;
 use proptest::test_runner::Config;
 
+use crate::applied::Applied;
 use crate::cluster::ring::transition;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change, LayoutCommit, MemberState};
 use crate::control::part::{Drain, Part};
-use crate::control::{Applied, Command, Refused, State};
+use crate::control::{Command, State};
 use crate::kv::bucket::Definition;
+use crate::refusal::Refused;
 use ringfort_base::checksum;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_test_deps::rounds;

@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use crate::access::audit::{Attribution, Via};
+use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::control::members::{
     Admission, Announcement, Change, INVITES_MAX, LayoutCommit, MemberState, REMOVED_NODES_MAX,
 };
 use crate::control::part::Part;
-use crate::control::{Applied, ClusterIdentity, Command, Refused, State};
+use crate::control::{ClusterIdentity, Command, State};
+use crate::refusal::Refused;
 use ringfort_base::id::{ClusterId, NodeId};
 
 pub(crate) fn begun() -> State {

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::change_log::sink::{Definition, SinkCommand};
-use crate::control::format::Level;
 use crate::control::members::MemberState;
-use crate::control::secret::Secret;
 use crate::control::{ClusterIdentity, Command};
+use crate::level::Level;
+use crate::secret::Secret;
 use ringfort_base::id::ClusterId;
 
 /// A node, its key, and the key that has signed.

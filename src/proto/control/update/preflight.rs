@@ -2,7 +2,7 @@
 //! the reason why the update has stopped, so each names its remedy in one line.
 
 use crate::control::State;
-use crate::control::format::Level;
+use crate::level::Level;
 use ringfort_base::release::{self, OLDEST_PEER};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,19 +3,10 @@
 //! rollout and so prevent its rollback, and a new command cannot be used while a rollback to an
 //! older release is possible.
 
-use serde::{Deserialize, Serialize};
-
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
-use crate::control::update::ReleaseFile;
+use crate::release_file::Preview;
 use ringfort_base::codec;
-
-/// A verified release whose rollout begins when an admin resumes the update.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Preview {
-    pub release: String,
-    pub file: ReleaseFile,
-}
 
 /// Where a release came from. One from the vendor begins only if the vendor still offers it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::access::audit::record::AuditAction;
 use crate::access::audit::{Attribution, Via};
-use crate::control::format::Level;
+use crate::applied::Applied;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Announcement, Change};
-use crate::control::update::preview::Preview;
-use crate::control::update::{
-    Action, CRASH_LOOP, Local, Progress, ReleaseFile, Stage, Update, UpdateCommand,
-};
-use crate::control::{Applied, Command, Refused, State};
+use crate::control::update::{Action, CRASH_LOOP, Local, Progress, Stage, Update, UpdateCommand};
+use crate::control::{Command, State};
+use crate::level::Level;
+use crate::refusal::Refused;
+use crate::release_file::{Preview, ReleaseFile};
 use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 

@@ -41,7 +41,7 @@ impl Ballot {
         })
     }
 
-    pub(super) fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
+    pub(crate) fn as_sibling(self, expires_ms: Option<u64>) -> Sibling {
         Sibling {
             dot: self.dot,
             stamp: self.stamp,

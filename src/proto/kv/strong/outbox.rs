@@ -10,10 +10,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::change_log::entry::SinkId;
 use crate::kv::causal::Dot;
 use crate::kv::object::{Content, Object, Sibling};
 use crate::mutant::Mutant;
+use crate::sink_id::SinkId;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
 pub const VERSIONS_MAX: usize = 256;
@@ -79,7 +79,7 @@ impl Outbox {
 
     /// Whether the outbox has no room. With one more version of any size, the cell must still fit
     /// into a record of the journal.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         let bytes: usize = self
             .0
             .iter()
@@ -91,7 +91,7 @@ impl Outbox {
 
     /// Removes the logged versions. `sink` is the newest sink that the proposal knows. A trim for
     /// an older sink is ignored, because the newest may lack those versions.
-    pub(super) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
+    pub(crate) fn trim(&mut self, trim: &Trim, sink: Option<SinkId>) {
         if trim.sink >= sink {
             self.0.retain(|version| {
                 !trim.logged.contains(&version.dot) && !Mutant::TrimWhatIsNotLogged.is_on()

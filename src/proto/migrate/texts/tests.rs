@@ -1,6 +1,7 @@
 //! The texts here are those of release 0.4.0.
 
-use super::{audit, event_facts};
+use super::event_facts;
+use crate::access::audit::migrate;
 use crate::access::audit::record::AuditAction as Action;
 use crate::resource::ResourceKind::{Bucket, Document, Token};
 use ringfort_base::id::NodeId;
@@ -35,7 +36,7 @@ fn an_old_audit_text_gets_its_action_and_subject() {
         ),
         ("downloads diagnostics bundle 1", Action::ShareBundle.into()),
     ] {
-        assert_eq!(audit::record(text), record, "{text}");
+        assert_eq!(migrate::record(text), record, "{text}");
         assert_eq!(
             event_facts("ordered", &format!("admin: {text}")),
             record.into()

@@ -8,9 +8,9 @@
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::access::audit::{Outcome, Via};
 use crate::access::scope::Need;
-use crate::access::sign_on;
 use crate::control::State;
 use crate::control::members::Invite;
+use crate::control::sign_on;
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::{checksum, codec};
 

@@ -5,9 +5,9 @@
 //! differ only in their counter, so an owner that accepts a ballot has also promised that actor's
 //! next one. The owner stores nothing more, and a read sees no pending promise.
 
-use super::cell::{self, Ballot, Cell};
 use crate::kv::causal::Actor;
 use crate::kv::object::Object;
+use crate::kv::strong::cell::{self, Ballot, Cell};
 use crate::mutant::Mutant;
 
 /// A majority has accepted `ballot` in this epoch and at this purge floor.

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Rules;
-use super::cell::{Ballot, Cell, State};
 use super::operation::{EarlierTries, OpRetention, Operation, Outcome, ProposalContext, Request};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
+use crate::kv::strong::cell::{Ballot, Cell, State};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 

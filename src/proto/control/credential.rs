@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use super::fleet::Device;
+use crate::access::fleet::Device;
 use crate::access::scope::Scope;
 use crate::control::{SessionKey, State};
 

@@ -1,9 +1,9 @@
 //! Converts the audit entries from below format level 3, which have only a text, to typed records.
+//! Its phrases are stored formats: never change one to match a new message.
 
-use super::texts::{number_after, resources};
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
-use crate::control::update::ReleaseFile;
-use crate::control::update::preview::Preview;
+use crate::release_file::{Preview, ReleaseFile};
+use crate::resource::{Resource, ResourceKind};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 
@@ -153,4 +153,35 @@ fn invite_detail(text: &str) -> Option<Detail> {
 fn key_detail(text: &str) -> Option<Detail> {
     let hash = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
     u64::from_str_radix(hash, 16).ok().map(Detail::Key)
+}
+
+/// Returns the resources that a sentence names, as in "bucket `meters`".
+pub(crate) fn resources(text: &str) -> Vec<Resource> {
+    let outside = text.split('`').step_by(2);
+    let quoted = text.split('`').skip(1).step_by(2);
+    let named = outside.zip(quoted).filter_map(|(before, name)| {
+        // A token may have its number before its name.
+        let is_number = |word: &str| {
+            word.strip_suffix(',')
+                .is_some_and(|it| it.parse::<u64>().is_ok())
+        };
+        let word = before
+            .strip_suffix(' ')?
+            .rsplit([' ', '('])
+            .find(|word| !is_number(word))?;
+        Some(ResourceKind::parse(&word.to_ascii_lowercase())?.named(name))
+    });
+
+    let app = text.contains("he app").then_some(Resource::APP);
+    let site = text.contains("second site").then_some(Resource::SITE);
+    named.chain(app).chain(site).collect()
+}
+
+pub(crate) fn number_after(text: &str, phrase: &str) -> Option<u64> {
+    text.split_once(phrase)?
+        .1
+        .split(|c: char| !c.is_ascii_digit())
+        .next()?
+        .parse()
+        .ok()
 }

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use super::Rules;
-use super::cell::{Ballot, ballots};
 use crate::kv::object::Object;
 use crate::kv::quorum::Owners;
+use crate::kv::strong::cell::{Ballot, ballots};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 

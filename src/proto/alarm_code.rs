@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::control::format::Level;
+use crate::level::Level;
 
 /// Ordered by importance within a severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -743,7 +743,7 @@ impl fmt::Display for Severity {
 #[cfg(test)]
 mod tests {
     use super::{CODES, Code, CodeSet};
-    use crate::control::format::Level;
+    use crate::level::Level;
 
     #[test]
     fn below_level_four_a_set_decodes_as_64_bits() {

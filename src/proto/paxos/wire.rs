@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::cell::Ballot;
 use super::proposer::End;
 use crate::kv::object::{Object, Stamp};
-use crate::message::WireKey;
+use crate::kv::strong::cell::Ballot;
+use crate::kv::wire::WireKey;
 use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,12 +69,12 @@ impl StrongRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change_log::entry::SinkId;
     use crate::kv::causal::{Actor, Dot};
     use crate::kv::key::{IndexKey, Key};
     use crate::kv::object::{Action, Condition, Memory};
     use crate::kv::strong::cell::Cell;
-    use crate::kv::strong::operation::{OpRetention, Operation, ProposalContext, Request};
+    use crate::paxos::operation::{OpRetention, Operation, ProposalContext, Request};
+    use crate::sink_id::SinkId;
     use ringfort_base::codec::{self, Blob};
     use ringfort_base::id::{BucketId, Incarnation, OpId};
 

@@ -4,18 +4,18 @@
 use ringfort_base::codec::Blob;
 use serde::{Deserialize, Serialize};
 
-use super::cell::{Ballot, State};
-use super::outbox::Trim;
-use crate::change_log::entry::SinkId;
 use crate::cluster::time::ClusterTime;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
 use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
+use crate::kv::strong::cell::{Ballot, State};
+use crate::kv::strong::outbox::Trim;
 use crate::mutant::Mutant;
 use crate::queue::id::Tag;
 use crate::queue::row::Row;
 use crate::queue::step::{JobCommand, Reply, Step, TargetJobs};
+use crate::sink_id::SinkId;
 use ringfort_base::id::OpId;
 
 /// Idempotency keys that one key remembers.

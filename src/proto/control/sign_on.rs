@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::access::scope::{self, Scope};
-use crate::control::format::Level;
-use crate::control::secret::Secret;
 use crate::control::settings::Settings;
 use crate::control::{State, User};
+use crate::level::Level;
+use crate::secret::Secret;
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 

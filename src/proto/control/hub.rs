@@ -1,0 +1,100 @@
+//! Applies the hub's commands, and compares the vendor's offers with what the cluster runs.
+
+use crate::applied::Applied;
+use crate::control::State;
+use crate::control::migrate::Rule;
+use crate::hub::{HubCommand, HubState, OfferKind, VersionId, push_bounded, version};
+use ringfort_base::release;
+
+impl State {
+    pub(super) fn apply_to_hub(&mut self, command: HubCommand) -> Applied {
+        let mut next = HubState::clone(&self.sections.hub);
+        next.apply(command);
+        if next == *self.sections.hub {
+            return Applied::Unchanged;
+        }
+
+        self.sections.hub = next.into();
+        Applied::Changed
+    }
+
+    /// Keeps the update window from installing this version again.
+    pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
+        let id = VersionId { kind, version };
+        if self.has_rule(Rule::RecordsRollbacks) && !self.sections.hub.rolled_back.contains(&id) {
+            push_bounded(&mut self.sections.hub.rolled_back, id);
+        }
+    }
+
+    /// Returns the running version. For Ringfort, that is the oldest release of any machine.
+    pub fn running_version(&self, kind: OfferKind) -> Option<&str> {
+        match kind {
+            OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
+            OfferKind::Release => {
+                let releases = self
+                    .members
+                    .keys()
+                    .filter_map(|node| Some(self.member(*node)?.release.as_str()));
+                releases.min_by(|one, other| release::compare(one, other))
+            }
+        }
+    }
+
+    /// Whether this version would be an upgrade. On a site without an app, every version of an app
+    /// is an upgrade.
+    pub fn is_upgrade(&self, id: &VersionId) -> bool {
+        self.running_version(id.kind)
+            .is_none_or(|running| version::is_higher(&id.version, running))
+    }
+
+    /// Returns the rolled-back versions, except those that an admin has since installed again.
+    pub fn rolled_back_versions(&self) -> Vec<VersionId> {
+        // During a rollback of Ringfort, all machines may still run the bad release.
+        let release_in_rollback = self
+            .update
+            .rollout
+            .as_ref()
+            .filter(|it| it.is_back)
+            .map(|it| it.before.as_str());
+        let is_back_in_use = |id: &&VersionId| {
+            let is_being_rolled_back =
+                id.kind == OfferKind::Release && release_in_rollback == Some(&id.version);
+            self.running_version(id.kind) == Some(&id.version) && !is_being_rolled_back
+        };
+        self.sections
+            .hub
+            .rolled_back
+            .iter()
+            .filter(|id| !is_back_in_use(id))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns what in the control state keeps the update window from installing anything. The text
+    /// completes the phrase "waits for".
+    pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
+        let is_updating = self
+            .update
+            .rollout
+            .as_ref()
+            .is_some_and(|it| !it.is_complete(&self.members));
+        let obstacles = [
+            (
+                self.is_being_restored() || self.is_app_held(),
+                "the end of a restore",
+            ),
+            (is_updating, "the end of an update"),
+            (
+                self.waiting_release().is_some(),
+                "a decision on the release that an admin has checked",
+            ),
+            (
+                self.sections.app.is_on_trial_at(now_ms),
+                "the end of the app's first ten minutes",
+            ),
+        ];
+        obstacles
+            .into_iter()
+            .find_map(|(applies, obstacle)| applies.then_some(obstacle))
+    }
+}

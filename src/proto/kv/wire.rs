@@ -1,0 +1,60 @@
+//! The forms in which keys and objects travel between nodes.
+
+use serde::{Deserialize, Serialize};
+
+use crate::kv::key::IndexKey;
+use crate::kv::object::{Object, verified};
+use ringfort_base::codec::{self, Blob, DecodeError};
+
+/// An index key on the wire. [`WireKey::get`] validates it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WireKey(Blob);
+
+impl From<&IndexKey> for WireKey {
+    fn from(key: &IndexKey) -> Self {
+        Self(Blob(bytes::Bytes::copy_from_slice(key.as_bytes())))
+    }
+}
+
+impl WireKey {
+    pub fn get(&self) -> Option<IndexKey> {
+        IndexKey::parse(&self.0.0)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.0.len()
+    }
+}
+
+/// An object on the wire, in its stored form: the checksum also covers its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed(Blob);
+
+impl Sealed {
+    pub fn of(key: &IndexKey, object: &Object) -> Self {
+        Self(Blob(object.encode(key).into()))
+    }
+
+    /// Fails if the bytes are corrupt or were sealed for another key.
+    pub fn open(&self, key: &IndexKey) -> Result<Object, DecodeError> {
+        codec::verify(key.as_bytes(), self.as_bytes())?;
+        verified::object(&self.0.0)
+    }
+
+    /// `bytes` come from [`Object::encode`].
+    pub fn of_encoded(bytes: bytes::Bytes) -> Self {
+        Self(Blob(bytes))
+    }
+
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0.0
+    }
+
+    pub fn len(&self) -> usize {
+        self.0.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.0.is_empty()
+    }
+}

@@ -1,0 +1,144 @@
+//! Why a control command was refused. Most commands give a [`Reason`] for programs, and a sentence
+//! for people.
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::ring::transition;
+use crate::kv::bucket::{OutOfRange, Word, word};
+use crate::tasks::TaskError;
+use ringfort_base::id::NodeId;
+
+/// A refused command leaves the state unchanged. Sent between nodes: variants are appended, never
+/// reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refused {
+    #[error("there is no {what} `{name}`")]
+    NotFound {
+        #[serde(deserialize_with = "word")]
+        what: Word,
+        name: String,
+    },
+    #[error("there is already a {what} `{name}`")]
+    Taken {
+        #[serde(deserialize_with = "word")]
+        what: Word,
+        name: String,
+    },
+    #[error(transparent)]
+    OutOfRange(#[from] OutOfRange),
+    #[error("{0}")]
+    BadName(String),
+    #[error(
+        "bucket `{0}` keeps its kind: what is stored in it would change its meaning; make a new bucket"
+    )]
+    KindFixed(String),
+    #[error("there are {max} {what} already, which is the most; remove one first")]
+    Full {
+        #[serde(deserialize_with = "word")]
+        what: Word,
+        max: usize,
+    },
+    /// The cluster is already bootstrapped.
+    #[error("this cluster is already bootstrapped")]
+    Begun,
+    /// The first user already exists.
+    #[error("this cluster has a user already; sign in, or have an admin add you")]
+    Claimed,
+    #[error(
+        "user `{0}` is the last admin; make another one first, or use `ringfort user` as the node's owner on its own \
+         machine"
+    )]
+    LastAdmin(String),
+    #[error("this cluster has not begun; nothing was changed; start its first node")]
+    NotBegun,
+    /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot
+    /// distinguish them.
+    #[error(
+        "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
+         another with `ringfort invite`"
+    )]
+    NotInvited,
+    #[error(transparent)]
+    Layout(#[from] transition::Refused),
+    #[error(
+        "machine {0} is the last that owns data; nothing was changed; let another node join first"
+    )]
+    LastNode(NodeId),
+    /// Acked writes may exist only on this node.
+    #[error(
+        "in {partitions} of 256 partitions too few others have what was acked; without machine {node} it would be lost; \
+         nothing was changed; bring the node back, or remove it with `--accept-loss`"
+    )]
+    WouldLose { node: NodeId, partitions: usize },
+    #[error(
+        "machine {new} cannot take the place of machine {old}: the old one has to own data, the new one must not own any yet \
+         and needs a weight; nothing was changed; see `ringfort members`"
+    )]
+    Unfit { old: NodeId, new: NodeId },
+    #[error(
+        "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and \
+         commit that",
+        staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
+    )]
+    NoPlan { given: u64, staged: Option<u64> },
+    /// Another node was ordered to leave meanwhile, so the operator must check again.
+    #[error(
+        "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
+    )]
+    Outrun,
+    #[error(
+        "machine {0} is still a member; nothing was changed; remove it first if it is gone for ever"
+    )]
+    StillMember(NodeId),
+    #[error(
+        "the cluster is in generation {known} already, {given} is not above it; nothing was changed"
+    )]
+    OldGeneration { given: u64, known: u64 },
+    #[error("{0}; nothing was changed")]
+    Update(String),
+    #[error(transparent)]
+    Task(#[from] TaskError),
+    #[error("{0}; nothing was changed")]
+    Level(String),
+    #[error("{text}; nothing was changed")]
+    Rejected {
+        reason: Reason,
+        text: String,
+        /// The input that is at fault. Only the node that found the fault knows it.
+        #[serde(skip)]
+        field: Option<Box<str>>,
+    },
+}
+
+/// What the caller can do next. Sent between nodes: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    Invalid,
+    NotFound,
+    /// The request conflicts with the current state.
+    Conflict,
+    Full,
+    /// `If-Match` names another version.
+    VersionChanged,
+    /// The request needs `If-Match`.
+    VersionNeeded,
+}
+
+impl Reason {
+    pub fn because(self, text: impl Into<String>) -> Refused {
+        Refused::Rejected {
+            reason: self,
+            text: text.into(),
+            field: None,
+        }
+    }
+}
+
+/// The refusal of one field of a request.
+pub fn invalid_field(field: &str, why: impl std::fmt::Display) -> Refused {
+    Refused::Rejected {
+        reason: Reason::Invalid,
+        text: format!("{field}: {why}"),
+        field: Some(field.into()),
+    }
+}
