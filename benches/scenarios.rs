@@ -19,7 +19,8 @@ use ringfort::proto::kv::object::apply::{Outcome, apply};
 use ringfort::proto::kv::object::{
     Action, Basis, Condition, Memory, NewVersion, Object, Update, merge,
 };
-use ringfort::proto::message::{Request, RequestFrame, Sealed, WireKey};
+use ringfort::proto::kv::wire::{Sealed, WireKey};
+use ringfort::proto::message::{Request, RequestFrame};
 
 /// One piece of work, done so many times.
 pub type Scenario = fn(u64);

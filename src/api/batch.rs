@@ -37,10 +37,10 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
-use ringfort_runtime::admission::share::{Part, Pool, WRITE_WEIGHT};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcome;
+use ringfort_runtime::share::{Part, Pool, WRITE_WEIGHT};
 use ringfort_runtime::telemetry::Operation;
 
 /// The size limit of a batch request. Five values of the maximum size fit, including their base64

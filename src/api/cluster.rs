@@ -21,7 +21,7 @@ use ringfort_cluster::invites::InviteView;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::members::MemberView;
 use ringfort_cluster::plan::{MemberChange, Removal};
-use ringfort_diagnostics::blackbox::last_minutes::InsideView;
+use ringfort_diagnostics::inside::last_minutes::InsideView;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;

@@ -17,7 +17,7 @@ use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use ringfort_diagnostics::events::{EventBatch, EventId};
+use ringfort_diagnostics::timeline::events::{EventBatch, EventId};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::sse;

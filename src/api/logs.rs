@@ -21,7 +21,7 @@ use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
-use ringfort_diagnostics::logs::merged::{Follower, LogPage, LogQuery, SetLevelError, SilentView};
+use ringfort_diagnostics::log_search::{Follower, LogPage, LogQuery, SetLevelError, SilentView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_http::{body, logs, query, sse};

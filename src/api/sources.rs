@@ -14,7 +14,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceView;
-use ringfort_features::tasks::TaskAction;
+use ringfort_features::task_action::TaskAction;
 use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;

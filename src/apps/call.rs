@@ -18,10 +18,10 @@ use ringfort_observe::outcomes::METHOD_CALLS;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::State;
-use ringfort_runtime::admission::share::is_number_of_visitor;
-use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
+use ringfort_runtime::share::{Part, Share};
+use ringfort_runtime::share_owner::is_number_of_visitor;
 
 /// How long a call may wait in the queue for an engine process.
 pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -27,9 +27,9 @@ use ringfort_proto::app::{
     AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of,
 };
 use ringfort_proto::change_log::sink::SinkCommand;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
+use ringfort_proto::refusal::Reason;
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
 use ringfort_runtime::caller::Caller;

@@ -15,9 +15,9 @@ use ringfort_features::fleets::last_seen::table::{self, ACTIVE_S, Contact, Refus
 use ringfort_features::fleets::last_seen::{self, DeviceCounts, FOUND_MAX, LastSeen};
 use ringfort_features::presence::Presence;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::control::difference::private;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
+use ringfort_proto::level::Level;
+use ringfort_proto::privacy::private;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;

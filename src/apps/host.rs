@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::Response;
 use http::request::Parts;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
+use ringfort_proto::level::Level;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -35,12 +35,12 @@ use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppAlarmState, AppCommand, AppRequest, PackageId, Rollback};
 use ringfort_proto::control::Command;
 use ringfort_runtime::addresses::Addresses;
-use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share::Pool;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringfort_features::queues::Queues;
 use ringfort_proto::app::once::OnceScope;
-use ringfort_proto::control::format::Level;
+use ringfort_proto::level::Level;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -39,12 +39,12 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, RunningJob};
-use ringfort_runtime::admission::share::is_number_of_visitor;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered};
+use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share_owner::is_number_of_visitor;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 
 /// How long an outage must last to raise the alarm, so that a server's restart raises none.

@@ -11,13 +11,15 @@ use ringfort_features::fleets::{keys, manage};
 use ringfort_proto::access::fleet::PublicKey;
 use ringfort_proto::app::FleetKeys;
 use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::change_log::sink::SinkCommand;
 use ringfort_proto::control::fleets::FleetCommand;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
-use ringfort_proto::control::{Applied, Command, State, restore};
+use ringfort_proto::control::{Command, State};
 use ringfort_proto::documents::{DocumentCommand, Draft};
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::level::Level;
+use ringfort_proto::restore_marker;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
@@ -261,7 +263,7 @@ impl<'p> Setup<'p> {
         [n, r, w]: [Option<u8>; 3],
         ttl: Option<&str>,
     ) -> Result<Command, StepError> {
-        if restore::is_marker(name)
+        if restore_marker::is_marker(name)
             || self
                 .state
                 .unfinished_restores()

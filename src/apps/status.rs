@@ -19,10 +19,10 @@ use crate::view::{
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;

@@ -39,10 +39,9 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::resource::{Resource, ResourceKind};
-use ringfort_runtime::admission::share::{
-    WRITE_WEIGHT, is_number_of_browser, is_number_of_visitor,
-};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
+use ringfort_runtime::share::WRITE_WEIGHT;
+use ringfort_runtime::share_owner::{is_number_of_browser, is_number_of_visitor};
 use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;

@@ -14,14 +14,15 @@ use crate::pages::Pages;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::{RATE_DEFAULT, VOLUME_DEFAULT};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
-use ringfort_runtime::admission::share::{Owner, Pool, Share};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::random::draw;
+use ringfort_runtime::share::{Pool, Share};
+use ringfort_runtime::share_owner::Owner;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 

@@ -12,20 +12,21 @@ use crate::format::BucketHeader;
 use crate::{Backups, refusal_error};
 use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::alarm_code::Code;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore::{
     Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted,
 };
-use ringfort_proto::control::{Applied, Bucket, Command};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::register;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::random::draw;
 
 /// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or
 /// a dead node within this time.

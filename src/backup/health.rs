@@ -4,7 +4,7 @@ use crate::Backups;
 use crate::coverage::Verdict;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 

@@ -10,7 +10,7 @@ use ringfort_base::sort;
 use ringfort_proto::control::schemas::Schema;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
-use ringfort_runtime::cluster::view::View;
+use ringfort_runtime::control::view::View;
 use ringfort_store::partition::open::DiskStore;
 
 /// The fixed cost of saving or restoring a row, as the number of bytes that take the same time.

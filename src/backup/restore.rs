@@ -30,10 +30,12 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingRow;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::replace::staging_bucket;
-use ringfort_proto::control::{Command, Refused, State, restore};
+use ringfort_proto::control::{Command, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::level::Level;
+use ringfort_proto::refusal::Refused;
+use ringfort_proto::restore_marker;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
@@ -158,7 +160,7 @@ impl RestoreOptions {
                 "a new name (`--as`) needs the bucket that gets it (`--bucket`)",
             ));
         }
-        if restore::is_marker(called) {
+        if restore_marker::is_marker(called) {
             return Err(refusal_error("this name is reserved for restores"));
         }
         check_bucket_name(called)

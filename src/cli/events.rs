@@ -7,7 +7,7 @@ use crate::event_stream::EventStream;
 use crate::output;
 use crate::output::{Done, read};
 use crate::table::shown;
-use ringfort_diagnostics::events::EventView;
+use ringfort_diagnostics::timeline::events::EventView;
 
 /// `ringfort events`.
 #[derive(Args, Debug)]

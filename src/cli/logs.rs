@@ -13,7 +13,7 @@ use crate::table::shown;
 use ringfort_api::logs::{SetLogLevelRequest, SetLogLevelResponse, UnresponsiveNodesEvent};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
-use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
+use ringfort_diagnostics::log_search::{LineView, LogPage, SilentView};
 use ringfort_observe::logline::text;
 
 /// `ringfort logs`.

@@ -9,9 +9,9 @@ use crate::output::Done;
 use crate::table::{cell, print_table, text};
 use ringfort_admin::access::refusals::table::{RefusalView, RefusalsView};
 use ringfort_base::units::{lasting, latency};
-use ringfort_diagnostics::availability::{AvailabilityView, OutageView};
-use ringfort_diagnostics::trends::load::{KeyView, LoadView, PoolView};
-use ringfort_diagnostics::trends::view::{OutcomesView, SeriesView};
+use ringfort_diagnostics::history::availability::{AvailabilityView, OutageView};
+use ringfort_diagnostics::history::trends::load::{KeyView, LoadView, PoolView};
+use ringfort_diagnostics::history::trends::view::{OutcomesView, SeriesView};
 use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::outcomes::extremes::SlowRequest;
 

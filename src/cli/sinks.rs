@@ -20,7 +20,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, ParkedView, SinkView};
 use ringfort_proto::change_log::sink::Document;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 
 mod balance;
 mod ids;

@@ -10,7 +10,7 @@ use ringfort_base::exit::Exit;
 use ringfort_features::site::view::{
     Backlog, Comparison, InviteRequest, Invited, LinkRequest, SiteView,
 };
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 
 const DIRECTIONS: [&str; 3] = ["both", "send", "receive"];
 

@@ -14,7 +14,7 @@ use crate::{output, secret};
 use ringfort_api::sources::{SourceApproval, Sources};
 use ringfort_base::exit::Exit;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_proto::sources::definition::{Document, Mode};
 use ringfort_proto::sources::state::Counts;
 

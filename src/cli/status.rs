@@ -19,11 +19,11 @@ use ringfort_base::units::lasting;
 use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, state_for_display};
 use ringfort_diagnostics::alarms::AllAlarms;
+use ringfort_diagnostics::history::trends::view::Impact;
 use ringfort_diagnostics::status::Status;
-use ringfort_diagnostics::trends::view::Impact;
 use ringfort_diagnostics::verdict::{State, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge::sweep::Lane;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// Failures raise the alarm after this time. A restart of a peer causes failures for less than a
 /// minute.

@@ -10,7 +10,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_DIAL_TIMEOUT, PEERS_MAX};
 use ringfort_base::listen::with_port;
 use ringfort_net::peer::guest;
-use ringfort_proto::control::members::is_address;
+use ringfort_proto::cluster::address::is_address;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 

@@ -11,10 +11,12 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::{AuditAction, AuditRecord};
-use ringfort_proto::access::maker;
-use ringfort_proto::access::maker::IssuingAdmin;
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
+use ringfort_proto::control::maker;
+use ringfort_proto::control::maker::IssuingAdmin;
 use ringfort_proto::control::members::{Change, Invite};
-use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::ring::{Ring, phase_of};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::{schema, time};
-use ringfort_proto::cluster::ring;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::message::{Holding, Request, Response, Why, WireKey};
+use ringfort_proto::kv::partition;
+use ringfort_proto::kv::wire::WireKey;
+use ringfort_proto::message::{Holding, Request, Response, Why};
 use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -80,7 +81,7 @@ impl Ring {
             .write_owners(bucket.numbers)
             .map(|owner| self.owner_view(&view, bucket.numbers, owner, &index_key));
         Ok(KeyLocation {
-            hash: format!("{:016x}", ring::position_of(bucket.id, key.as_bytes())),
+            hash: format!("{:016x}", partition::position_of(bucket.id, key.as_bytes())),
             partition: index_key.partition(),
             epoch: assignment.epoch,
             phase: phase_of(assignment).to_owned(),

@@ -18,7 +18,8 @@ use ringfort_proto::cluster::ring::survives::Survives;
 use ringfort_proto::cluster::ring::what_if;
 use ringfort_proto::control::members::{Change, LayoutCommit, MemberState};
 use ringfort_proto::control::part::{Drain, Part};
-use ringfort_proto::control::{Command, Refused, State};
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::{NodeError, Retirement};
 

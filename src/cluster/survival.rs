@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::NodeId;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::numbers::Numbers;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::cluster::ring::survives::Cause;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::is_synced;
 
 /// How many machine failures this cluster survives.

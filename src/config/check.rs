@@ -12,7 +12,7 @@ use ringfort_base::limits::NODE_WEIGHT_MAX;
 use ringfort_base::listen::Listen;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::{listen, units};
-use ringfort_proto::control::members::is_address;
+use ringfort_proto::cluster::address::is_address;
 use ringfort_proto::hub::Consent;
 use ringfort_proto::hub::address::HubAddress;
 use ringfort_proto::hub::window::Window;
@@ -462,7 +462,7 @@ pub(super) fn check_site_name(value: &str) -> Result<(), ValueError> {
 }
 
 pub(super) fn check_grants(value: &str) -> Result<(), ValueError> {
-    ringfort_proto::access::sign_on::parse_grants(value)?;
+    ringfort_proto::control::sign_on::parse_grants(value)?;
     Ok(())
 }
 

@@ -7,10 +7,10 @@ use crate::keys::KEYS;
 use crate::{Config, ConfigError, Source};
 use ringfort_base::redact;
 use ringfort_base::{checksum, codec};
-use ringfort_proto::control::difference;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settings};
+use ringfort_proto::level::Level;
+use ringfort_proto::privacy;
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data
 /// directory.
@@ -254,7 +254,7 @@ pub fn describe_change(key: &str, old: &str, new: &str) -> String {
             value.to_owned()
         }
         _ if ["hub_bundles", "check_in_every"].contains(&key) => value.to_owned(),
-        _ => difference::private(&short(value)),
+        _ => privacy::private(&short(value)),
     };
     format!("`{key}` from {} to {}", describe(old), describe(new))
 }
@@ -378,8 +378,8 @@ fn has_unescaped_login(url: &str) -> bool {
 mod tests {
     use super::{keys, public};
     use crate::Config;
-    use ringfort_proto::control::secret::Secret;
     use ringfort_proto::control::settings::MAIL_PASSWORD;
+    use ringfort_proto::secret::Secret;
 
     #[test]
     fn a_machine_wins_and_the_cluster_reaches_only_shared_keys() {

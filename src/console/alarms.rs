@@ -7,7 +7,7 @@ use ringfort_base::id::NodeId;
 use ringfort_diagnostics::alarms::ReportedAlarm;
 use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, remedy};
-use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::alarm_code::{Code, Severity};
 
 mod help;
 
@@ -152,7 +152,7 @@ mod tests {
     use super::{first_sentence, of};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
-    use ringfort_proto::diagnostics::alarm_code::Code;
+    use ringfort_proto::alarm_code::Code;
 
     #[test]
     fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {

@@ -18,10 +18,10 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::LATE_MS_MAX;
 use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
 const DOCUMENT_PARAM: Param = Param::from_pattern(ONE);

@@ -16,7 +16,7 @@ use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_ROWS_MAX};
 use ringfort_base::time::WallTime;
-use ringfort_diagnostics::logs::merged::{LineView, LogPage, LogQuery, SilentView};
+use ringfort_diagnostics::log_search::{LineView, LogPage, LogQuery, SilentView};
 use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

@@ -10,7 +10,7 @@ use crate::{chart, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_diagnostics::activity::{Activity, MachineActivity};
-use ringfort_diagnostics::series::{OperationSample, Range, Sample};
+use ringfort_diagnostics::history::series::{OperationSample, Range, Sample};
 use ringfort_node::Node;
 use ringfort_runtime::telemetry::OPERATIONS;
 
@@ -309,7 +309,7 @@ mod tests {
     use super::Slots;
     use ringfort_base::id::NodeId;
     use ringfort_diagnostics::activity::{Activity, MachineActivity};
-    use ringfort_diagnostics::series::{OperationSample, Range, Sample};
+    use ringfort_diagnostics::history::series::{OperationSample, Range, Sample};
 
     fn machine(offset_ms: u64, count: u32) -> MachineActivity {
         let operation = OperationSample {

@@ -8,8 +8,8 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::show::Prose;
 use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_base::units;
-use ringfort_diagnostics::availability::AvailabilityView;
-use ringfort_diagnostics::trends::load::LoadView;
+use ringfort_diagnostics::history::availability::AvailabilityView;
+use ringfort_diagnostics::history::trends::load::LoadView;
 use ringfort_node::Node;
 
 #[derive(Template)]

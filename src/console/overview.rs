@@ -7,7 +7,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 use ringfort_admin::update::view::RolloutView;
-use ringfort_diagnostics::availability::AvailabilityView;
+use ringfort_diagnostics::history::availability::AvailabilityView;
 
 use crate::alarms::AlarmView;
 use crate::curves::{Charts, Curves};
@@ -22,7 +22,7 @@ use ringfort_base::{sort, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::Copies;
 use ringfort_diagnostics::activity::Activity;
-use ringfort_diagnostics::series::{Forecast, Range};
+use ringfort_diagnostics::history::series::{Forecast, Range};
 use ringfort_diagnostics::verdict::{self, Verdict};
 use ringfort_features::fleets::last_seen::DeviceCounts;
 use ringfort_http::problem::Problem;
@@ -30,7 +30,7 @@ use ringfort_http::query::Query;
 use ringfort_hub::view::Pending;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::resource::ResourceKind;
 

@@ -36,7 +36,7 @@ use ringfort_node::Node;
 use ringfort_observe::alarm::Alarm;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

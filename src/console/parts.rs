@@ -9,8 +9,8 @@ use askama::filters::{HtmlSafe, Safe};
 use crate::curves;
 use crate::page::Page;
 use crate::show::Prose;
-use ringfort_diagnostics::series::Range;
-use ringfort_diagnostics::trends::view::{Impact, LastingChange};
+use ringfort_diagnostics::history::series::Range;
+use ringfort_diagnostics::history::trends::view::{Impact, LastingChange};
 use ringfort_proto::resource::Resource;
 
 #[derive(Template)]

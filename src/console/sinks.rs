@@ -15,7 +15,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
-use ringfort_diagnostics::series::Range;
+use ringfort_diagnostics::history::series::Range;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{
     EventSelection, Listing, SinkAction, SinkOrder, check_name, may_define,
@@ -27,8 +27,8 @@ use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::change_log::sink::{Document, PULL};
-use ringfort_proto::control::secret::Secret;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 
 const SINK_PARAM: Param = Param::from_pattern(ONE);

@@ -12,7 +12,7 @@ use ringfort_features::site::view::{
 };
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_proto::site::{Direction, invite};
 
 pub const PATH: &str = "/site";

@@ -15,12 +15,12 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
-use ringfort_features::tasks::TaskAction;
+use ringfort_features::task_action::TaskAction;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 

@@ -4,7 +4,9 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use ringfort_proto::control::{Applied, Command, Refused, State};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::{Command, State};
+use ringfort_proto::refusal::Refused;
 
 /// Why a proposal failed. Only after `Unknown` may the command have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

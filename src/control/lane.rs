@@ -18,8 +18,8 @@ use crate::message::{Request, RequestFrame, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::history::Lineage;
+use ringfort_proto::level::Level;
 
 pub(crate) mod fragments;
 pub(crate) mod replication;

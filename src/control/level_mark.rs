@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use ringfort_proto::control::format::Format;
+use ringfort_proto::level::Format;
 
 /// Records a format on disk. It blocks, but a cluster raises its level only once per release.
 pub type MarkCallback = Box<dyn Fn(&Format) -> io::Result<()> + Send + Sync>;

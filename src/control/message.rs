@@ -8,8 +8,9 @@ use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::control::history::Lineage;
-use ringfort_proto::control::{Applied, Refused};
+use ringfort_proto::refusal::Refused;
 
 /// The size limit of a message: a snapshot chunk or the largest command, plus framing.
 pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;

@@ -12,7 +12,9 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
-use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
+use ringfort_proto::refusal::Refused;
 
 /// The most voters and learners that a valid membership has together.
 const CONTROL_MEMBERS_MAX: usize = 256;

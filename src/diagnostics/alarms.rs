@@ -31,12 +31,12 @@ use ringfort_observe::alarm::detect::{CpuThrottling, PageFaults, RefusedThreads,
 use ringfort_observe::alarm::{
     Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, detect, fold, machine_prefix,
 };
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
-use ringfort_proto::control::difference::private;
 use ringfort_proto::control::members::{Member, MemberState};
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::privacy::private;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;

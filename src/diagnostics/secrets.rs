@@ -265,7 +265,7 @@ mod tests {
     use super::{Secrets, mask_tokens, private_key_bytes};
     use ringfort_base::codec;
     use ringfort_proto::control::State;
-    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::secret::Secret;
     use ringfort_proto::sources::definition::Document;
     use ringfort_proto::sources::state::Source;
 

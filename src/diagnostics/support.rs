@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::notifications::mail::Mailer;
 use ringfort_base::redact;
-use ringfort_proto::control::difference::private;
+use ringfort_proto::privacy::private;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;

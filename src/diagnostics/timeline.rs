@@ -31,7 +31,7 @@ use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::Record;
 use ringfort_observe::timeline;
 use ringfort_observe::timeline::{Entry, Linked};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::facts::{self, EventFacts};
 use ringfort_proto::diagnostics::stamp::Stamp;

@@ -16,7 +16,7 @@ use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::{SERVER, Series};
-use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;

@@ -15,7 +15,8 @@ use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{
     BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes,

@@ -25,14 +25,15 @@ use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::files::{
     Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
 use ringfort_proto::kv::rows::Depth;
-use ringfort_proto::kv::strong::operation::{self, Operation};
+use ringfort_proto::paxos::operation;
+use ringfort_proto::paxos::operation::Operation;
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::budget::Budget;

@@ -19,14 +19,14 @@ use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::cluster::ring;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Sibling};
-use ringfort_proto::kv::strong::operation;
+use ringfort_proto::kv::partition;
+use ringfort_proto::paxos::operation;
+use ringfort_proto::refusal::Reason;
 use ringfort_proto::register::Row;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::program::Life;
@@ -426,7 +426,7 @@ impl Registers {
         name: &str,
         id: &Key,
     ) -> Result<(), NodeError> {
-        let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
+        let hash = partition::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let description = format!("{action_text} in register `{name}` (id {hash:016x})");
         self.control
             .record_audit(

@@ -25,8 +25,8 @@ use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
 #[cfg(doc)]
 use ringfort_proto::change_log::sink::SITE;
-use ringfort_proto::control::format::Level;
-use ringfort_proto::control::rejection::{Reason, invalid_field};
+use ringfort_proto::level::Level;
+use ringfort_proto::refusal::{Reason, invalid_field};
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{self, Frame};
 use ringfort_runtime::Runtime;

@@ -108,9 +108,7 @@ impl Watches {
             let why = format!(
                 "clients of this machine watch {WATCHED_BUCKETS_MAX} buckets already, which is the most"
             );
-            return Err(ringfort_proto::control::rejection::Reason::Full
-                .because(why)
-                .into());
+            return Err(ringfort_proto::refusal::Reason::Full.because(why).into());
         }
 
         let watched = buckets.entry(bucket).or_insert_with(|| {

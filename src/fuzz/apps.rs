@@ -23,9 +23,10 @@ use ringfort_net::call;
 use ringfort_observe::alarm::remedy;
 use ringfort_observe::outcomes::history::{History, Merged};
 use ringfort_observe::outcomes::trends;
-use ringfort_proto::access::{certificate, sign_on};
+use ringfort_proto::access::certificate;
 use ringfort_proto::cluster::join::JoinRequest;
 use ringfort_proto::control::State;
+use ringfort_proto::control::sign_on;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::{app, files, migrate, queue};
 
@@ -98,7 +99,7 @@ pub fn rows(bytes: &[u8]) {
         remedy::cause_without_commands(&text),
     );
     let _any = (
-        migrate::audit::record(&text),
+        ringfort_proto::access::audit::migrate::record(&text),
         migrate::texts::exit_status(&text),
     );
 

@@ -21,11 +21,11 @@ use crate::route::Route;
 use ringfort_base::limits::SMALL_BYTES;
 use ringfort_base::time;
 use ringfort_node::Node;
-use ringfort_proto::access::credential::Credential;
+use ringfort_proto::control::credential::Credential;
 use ringfort_runtime::admission::Slot;
-use ringfort_runtime::admission::share::{Part, Pool, Share};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share::{Part, Pool, Share};
 
 pub mod download;
 

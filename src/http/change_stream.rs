@@ -17,10 +17,10 @@ use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
 use ringfort_runtime::admission::WaitPermit;
-use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
+use ringfort_runtime::share::{Part, Pool};
 
 /// The interval of heartbeats. A client that misses a few of them knows that its connection is
 /// dead.

@@ -28,9 +28,9 @@ use ringfort_admin::access::BadToken;
 use ringfort_base::{flight, time};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
+use ringfort_runtime::share::{Part, Pool};
 use ringfort_runtime::telemetry::Operation;
 
 /// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as

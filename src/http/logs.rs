@@ -5,7 +5,7 @@ use crate::query::{Query, bad_parameter};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
 use ringfort_base::time::WallTime;
-use ringfort_diagnostics::logs::merged::LogQuery;
+use ringfort_diagnostics::log_search::LogQuery;
 use ringfort_node::Node;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;

@@ -14,9 +14,9 @@ use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::{rng, units};
 use ringfort_node::Node;
-use ringfort_runtime::admission::share::Owner;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share_owner::Owner;
 
 /// The longest wait. Proxies and NAT gateways forget connections that are quiet for longer.
 const WAIT_MS_MAX: u64 = 5 * 60_000;

@@ -15,13 +15,13 @@ use serde_json::{Map, Value, json};
 
 use ringfort_admin::access::session::SignInError;
 use ringfort_base::{codec, rng, schema};
-use ringfort_proto::control::Refused;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::refusal::Reason;
+use ringfort_proto::refusal::Refused;
 use ringfort_proto::tasks::TaskError;
-use ringfort_runtime::admission::share::Owner;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::share_owner::Owner;
 
 /// The code with which the rescue console refuses devices.
 pub(crate) const IN_RESCUE: &str = "rescue";

@@ -4,8 +4,8 @@ use axum::http::StatusCode;
 
 use crate::problem::Problem;
 use ringfort_node::Node;
-use ringfort_proto::control::difference::private;
 use ringfort_proto::control::part::Drain;
+use ringfort_proto::privacy::private;
 
 /// The body of a successful probe.
 pub const READY: &str = "ready\n";

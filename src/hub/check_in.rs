@@ -11,13 +11,13 @@ use crate::{Hub, automatic, ledger};
 use ringfort_base::{release, tick, time};
 use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
 use ringfort_diagnostics::verdict;
-use ringfort_proto::control::difference::private;
-use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::hub::schedule::{Pace, Schedule};
 use ringfort_proto::hub::{
     BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId,
 };
+use ringfort_proto::privacy::private;
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::Settings;

@@ -24,7 +24,7 @@ use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::bundle::Bundles;
-use ringfort_diagnostics::mail::Mailer;
+use ringfort_diagnostics::notifications::mail::Mailer;
 use ringfort_diagnostics::summary::Summaries;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;

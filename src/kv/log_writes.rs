@@ -10,11 +10,11 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::{Addressees, Segment};
 use ringfort_proto::change_log::progress::Progress;
-use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Update};
+use ringfort_proto::kv::partition;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
@@ -32,7 +32,7 @@ impl Keys {
     ) -> Result<(), NodeError> {
         let id = self.next_entry(
             to,
-            ring::partition_of(bucket, &change.key.0),
+            partition::partition_of(bucket, &change.key.0),
             change.logged_ms,
         );
         self.write_to_log(id.index_key(), change.encode(), None, Context::new())

@@ -13,7 +13,6 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::change_log::entry::{self, Addressees};
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
@@ -22,6 +21,7 @@ use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{
     Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
 };
+use ringfort_proto::level::Level;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Decision, Next, Pending};

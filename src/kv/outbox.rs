@@ -17,8 +17,8 @@ use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Content, Sibling};
-use ringfort_proto::kv::strong::operation::Operation;
 use ringfort_proto::kv::strong::outbox::Trim;
+use ringfort_proto::paxos::operation::Operation;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 

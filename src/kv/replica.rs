@@ -13,9 +13,8 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Update;
-use ringfort_proto::message::{
-    Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey,
-};
+use ringfort_proto::kv::wire::{Sealed, WireKey};
+use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Why};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::{Known, View};

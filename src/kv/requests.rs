@@ -30,7 +30,8 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Stamp, Update};
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::kv::strong::operation::{self, Operation};
+use ringfort_proto::paxos::operation;
+use ringfort_proto::paxos::operation::Operation;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 

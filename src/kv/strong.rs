@@ -1,4 +1,4 @@
-//! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has
+//! Reads and writes strong keys with the cores of [`ringfort_proto::paxos`]. A key that has
 //! requests on this node has a queue in `proposer`, which proposes them. The `batcher` sends the
 //! messages of all keys to their owners, where the `acceptor` votes.
 
@@ -33,14 +33,16 @@ use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Object, Sibling, Stamp};
-use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
-use ringfort_proto::kv::strong::promise::Promise;
-use ringfort_proto::kv::strong::proposer::End;
-use ringfort_proto::kv::strong::read::{FastRead, Verdict};
-use ringfort_proto::kv::strong::wire::{Decided, Step, StrongRequest};
-use ringfort_proto::message::{self, Response, Why, WireKey};
+use ringfort_proto::kv::wire::WireKey;
+use ringfort_proto::message;
+use ringfort_proto::message::{Response, Why};
+use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::operation::{Operation, Outcome, Request};
+use ringfort_proto::paxos::promise::Promise;
+use ringfort_proto::paxos::proposer::End;
+use ringfort_proto::paxos::read::{FastRead, Verdict};
+use ringfort_proto::paxos::wire::{Decided, Step, StrongRequest};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::{Lane, NotAnswered};

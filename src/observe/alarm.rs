@@ -12,7 +12,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 use ringfort_base::{schema, sort, time};
-use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
+use ringfort_proto::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
 use ringfort_proto::resource::{self, Resource};
 

@@ -19,10 +19,12 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::record::AuditRecord;
-use ringfort_proto::access::credential::Credential;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::format::Level;
-use ringfort_proto::control::{Applied, Bucket, Command, Refused, State};
+use ringfort_proto::control::credential::Credential;
+use ringfort_proto::control::{Bucket, Command, State};
+use ringfort_proto::level::Level;
+use ringfort_proto::refusal::Refused;
 
 pub mod buckets;
 mod catch_ups;

@@ -10,7 +10,6 @@ use ringfort_base::units::lasting;
 use ringfort_control::consensus::ProposeError;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::cluster::member::view::MayReturn;
-use ringfort_proto::control::Refused;
 use ringfort_proto::kv::causal::token::BadContext;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::map::patch::Fault;
@@ -18,6 +17,7 @@ use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::Failure;
 use ringfort_proto::queue::options::InvalidJobOption;
+use ringfort_proto::refusal::Refused;
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
@@ -276,7 +276,7 @@ impl NodeError {
             | Self::StaleReceipt
             | Self::FileTooLarge
             | Self::Control(Refused::Rejected {
-                reason: ringfort_proto::control::rejection::Reason::Conflict,
+                reason: ringfort_proto::refusal::Reason::Conflict,
                 ..
             }) => self.to_string(),
             Self::OutOfRange { field, .. } => format!("`{field}` is out of range"),

@@ -25,7 +25,7 @@ use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{file, release, rng};
 use ringfort_proto::access::certificate;
-use ringfort_proto::control::format::{Format, Level};
+use ringfort_proto::level::{Format, Level};
 
 pub mod operators;
 pub mod peer;

@@ -31,7 +31,7 @@ use ringfort_proto::cluster::summary::Footprint;
 use ringfort_proto::kv::causal::Actor;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::message::Sealed;
+use ringfort_proto::kv::wire::Sealed;
 
 pub mod chunks;
 pub mod feeds;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{data_dir, identity};
 use ringfort_base::release;
-use ringfort_proto::control::format::Level;
+use ringfort_proto::level::Level;
 
 pub mod launcher;
 

@@ -7,12 +7,13 @@ use std::sync::Arc;
 
 use crate::disk::KeyId;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::change_log::entry::{SinkId, Sinks};
+use ringfort_proto::change_log::entry::Sinks;
 use ringfort_proto::cluster::ring::layout::{Candidate, Layout};
 use ringfort_proto::cluster::ring::numbers::{BucketNumbers, Numbers};
 use ringfort_proto::cluster::ring::plan::Plan;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::sink_id::SinkId;
 
 /// A bucket.
 #[derive(Debug, Clone)]

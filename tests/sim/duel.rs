@@ -19,13 +19,13 @@ use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::{Action, Condition, Memory, Object, Stamp};
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{OpRetention, Operation, Outcome, Request, etag};
-use ringfort_proto::kv::strong::promise::Promise;
-use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::operation::{OpRetention, Operation, Outcome, Request, etag};
+use ringfort_proto::paxos::promise::Promise;
+use ringfort_proto::paxos::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
+use ringfort_proto::paxos::read::{FastRead, Verdict};
 
 const REQUESTS: usize = 80;
 /// Such a key stays deleted, so a longer run would add little.

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::check::{Promise, Violation};
 use crate::queue_model::Model;
-use ringfort_proto::change_log::entry::SinkId;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::{Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome};
-use ringfort_proto::kv::strong::proposer::{BATCH_MAX, End};
+use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::proposer::{BATCH_MAX, End};
+use ringfort_proto::sink_id::SinkId;
 
 #[derive(Debug, Default)]
 struct Proposal {

@@ -8,11 +8,12 @@ use crate::queue::Us;
 use crate::rng::Rng;
 use ringfort_base::id::OpId;
 use ringfort_proto::change_log::delivery::Answer;
-use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment, SinkId};
+use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
 use ringfort_proto::change_log::progress::Progress;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::object::Stamp;
+use ringfort_proto::sink_id::SinkId;
 
 /// The first is there from the start, and the second is made while things go wrong.
 pub const SINKS: [SinkId; 2] = [SinkId(1), SinkId(2)];

@@ -21,8 +21,8 @@ use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::{Memory, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
-use ringfort_proto::kv::strong::proposer::Input;
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::proposer::Input;
 
 mod coordinate;
 mod handoff;

@@ -12,8 +12,8 @@ use ringfort_proto::cluster::merkle::{Leaves, Tree};
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
-use ringfort_proto::kv::strong::operation::{Operation, Request};
-use ringfort_proto::kv::strong::proposer::{End, Input};
+use ringfort_proto::paxos::operation::{Operation, Request};
+use ringfort_proto::paxos::proposer::{End, Input};
 use ringfort_proto::watch::feed::{Cursor, Page};
 
 /// A write as a device sends it.

@@ -13,7 +13,8 @@ use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::control;
-use ringfort_proto::control::{Command, Refused, SessionKey};
+use ringfort_proto::control::{Command, SessionKey};
+use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::{Caller, random_secret};
 use ringfort_runtime::error::NodeError;
 

@@ -12,7 +12,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::password;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::{Command, NO_PASSWORD, User};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

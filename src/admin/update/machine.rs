@@ -20,13 +20,12 @@ use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::control::update::{
-    Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand,
-};
+use ringfort_proto::control::update::{Action, Local, Progress, Rollout, Stage, UpdateCommand};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
+use ringfort_proto::level::Level;
+use ringfort_proto::release_file::ReleaseFile;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
 use ringfort_runtime::cluster::status::is_synced;

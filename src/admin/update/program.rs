@@ -22,7 +22,7 @@ use crate::update::machine::LAUNCHER_RELEASE;
 use crate::update::slot_digest;
 use ringfort_base::{program, release, time};
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};

@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use crate::update::describe_file;
 use ringfort_base::release;
-use ringfort_proto::control::update::{ReleaseFile, Rollout};
+use ringfort_proto::control::update::Rollout;
+use ringfort_proto::release_file::ReleaseFile;
 use ringfort_store::slots;
 
 /// The inode and the time of its last change, in seconds and nanoseconds.

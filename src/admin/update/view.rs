@@ -10,8 +10,8 @@ use ringfort_base::limits::PROBATION;
 use ringfort_base::{release, schema, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::control::update::{Progress, Rollout, Stage};
+use ringfort_proto::release_file::Preview;
 use ringfort_runtime::cluster::status::is_synced;
 
 /// The estimated time for one machine's restart, without the probation.

@@ -13,7 +13,7 @@ use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::Row;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::object::{Action, Condition, Update};
-use ringfort_proto::kv::strong::operation::etag;
+use ringfort_proto::paxos::operation::etag;
 use ringfort_runtime::worker;
 
 impl Objects {

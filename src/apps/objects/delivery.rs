@@ -12,11 +12,11 @@ use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::put_order::Commit;
 use ringfort_proto::app::row::{Put, Value};
 use ringfort_proto::app::turn::Turn;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Object, Stamp};
-use ringfort_proto::kv::strong::operation::etag;
+use ringfort_proto::level::Level;
+use ringfort_proto::paxos::operation::etag;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 

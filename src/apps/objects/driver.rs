@@ -24,12 +24,12 @@ use ringfort_proto::app::row::{Put, Row};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job_keys};
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
-use ringfort_proto::kv::strong::operation::etag;
+use ringfort_proto::paxos::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
 use ringfort_proto::queue::options::InvalidJobOption;
-use ringfort_runtime::admission::share::WRITE_WEIGHT;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
+use ringfort_runtime::share::WRITE_WEIGHT;
 
 /// In a bucket with a change log, this many bytes of a row are not charged to the device's write
 /// quota, because the call's request has already been charged about this much.

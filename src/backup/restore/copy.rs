@@ -5,9 +5,10 @@ use super::contents::Contents;
 use super::{RestoreOptions, RestoreReport};
 use crate::{Backups, refusal_error};
 use ringfort_config::age_key::AgeKey;
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::restore::RestoreCommand;
-use ringfort_proto::control::{Applied, Command};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

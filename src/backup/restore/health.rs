@@ -2,11 +2,11 @@
 
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::is_recovered_bucket;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Backups {
     pub(crate) fn interrupted_restore_finding(&self) -> Option<Finding> {

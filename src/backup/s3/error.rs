@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::client::header_text;
 use ringfort_base::{time, units};
-use ringfort_proto::control::difference::private;
+use ringfort_proto::privacy::private;
 use ringfort_runtime::error::NodeError;
 
 /// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes,

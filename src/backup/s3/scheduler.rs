@@ -22,9 +22,9 @@ use ringfort_base::time;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::backup::{ENCRYPTED, Saved, Schedule};
 use ringfort_runtime::cluster::queries::DIAGNOSIS_TIMEOUT;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
 

@@ -14,7 +14,7 @@ use crate::{prompt, secret};
 use ringfort_apps::secrets::{self, AppSecret, SetSecretRequest};
 use ringfort_apps::view::AppStatus;
 use ringfort_proto::app::SECRET_BYTES_MAX;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 
 /// Allows for a file in UTF-16 with carriage returns, which is larger than its secret.
 const FILE_BYTES_MAX: usize = 3 * SECRET_BYTES_MAX;

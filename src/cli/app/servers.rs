@@ -13,7 +13,7 @@ use crate::table::{cell, print_table, text};
 use ringfort_apps::servers::{Address, TestResult};
 use ringfort_apps::view::{AppServer, AppStatus};
 use ringfort_base::exit::Exit;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 
 #[derive(Subcommand, Debug)]
 pub enum ServersCommand {

@@ -22,7 +22,7 @@ use ringfort_config as config;
 use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::supervisor;
 use ringfort_net::client::full_body;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_store::data_dir;
 
 /// A node must be ready within this time; a large journal may have to be replayed.

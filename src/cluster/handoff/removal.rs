@@ -202,7 +202,7 @@ impl Handoff {
 
 #[cfg(test)]
 mod tests {
-    use ringfort_proto::change_log::entry::LOG_BIT;
+    use ringfort_proto::kv::bucket::LOG_BIT;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::time::SteadyTime;
 use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::exchange::starts_comparison;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::entry::is_log;
 use ringfort_proto::control::State;
 use ringfort_proto::control::restore::quoted;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::is_internal_bucket;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_store::gaps::Gap;

@@ -15,12 +15,12 @@ use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::agree;
 use ringfort_observe::agree::{Comparison, NodeClaim, Part, Verdict};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::exchange::heals::Backlog;
 use ringfort_proto::cluster::exchange::ledger::UNCOMPARED_AFTER_MS;
 use ringfort_proto::cluster::member::message::Digests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::control::view::View;
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last

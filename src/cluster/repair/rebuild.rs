@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::restart::{ConfigCheckError, Restarts};
 use ringfort_base::{tick, time};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;

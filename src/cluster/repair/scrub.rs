@@ -19,7 +19,7 @@ use ringfort_base::limits::PARTITIONS;
 use ringfort_base::tick;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_runtime::budget::{Budget, Priority};
 use ringfort_runtime::control::Control;

@@ -11,7 +11,7 @@ use ringfort_base::redact;
 use ringfort_base::size::{ParseLimitError, ParseSizeError};
 use ringfort_base::units::ParseDurationError;
 use ringfort_proto::access::fleet::InvalidSiteName;
-use ringfort_proto::access::sign_on::InvalidGrant;
+use ringfort_proto::control::sign_on::InvalidGrant;
 use ringfort_proto::hub::address::AddressError;
 use ringfort_proto::hub::window::WindowError;
 use ringfort_proto::kv::key::KeyError;

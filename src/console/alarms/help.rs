@@ -1,6 +1,6 @@
 //! The section of the manual that explains each alarm.
 
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 /// The page and the anchor for an alarm.
 pub fn link(code: Code) -> &'static str {
@@ -75,7 +75,7 @@ pub fn link(code: Code) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::link;
-    use ringfort_proto::diagnostics::alarm_code::CODES;
+    use ringfort_proto::alarm_code::CODES;
 
     #[test]
     fn each_alarm_links_to_a_section_that_names_it() {

@@ -6,7 +6,7 @@ use ringfort_apps::servers::Address;
 use ringfort_base::codec;
 use ringfort_node::Node;
 use ringfort_proto::app::Server;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 

@@ -10,7 +10,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_diagnostics::activity::Activity;
-use ringfort_diagnostics::series::Range;
+use ringfort_diagnostics::history::series::Range;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::control::Bucket;

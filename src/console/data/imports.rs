@@ -20,7 +20,7 @@ use ringfort_base::time;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::table;
 use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};

@@ -12,7 +12,7 @@ use crate::data::listing::{ListOptions, Listing};
 use crate::data::register;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
-use ringfort_diagnostics::series;
+use ringfort_diagnostics::history::series;
 use ringfort_http::change_stream;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

@@ -4,7 +4,7 @@
 use crate::chart;
 use crate::chart::{Chart, Line, Plot, Unit};
 use ringfort_base::{time, units};
-use ringfort_diagnostics::blackbox::last_minutes::{LastView, LookView};
+use ringfort_diagnostics::inside::last_minutes::{LastView, LookView};
 use ringfort_observe::logline::text;
 
 /// The bytes shown of a log line. The page of the log has the rest.
@@ -87,7 +87,7 @@ pub fn draw(view: &LastView) -> LastMinutes {
     }
 }
 
-fn log_row(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
+fn log_row(line: &ringfort_diagnostics::log_search::LineView) -> LogRow {
     let mut message = text::body(&line.record);
     text::cut(&mut message, LINE_BYTES_MAX);
     let level = line.record.level;
@@ -238,7 +238,7 @@ fn millis(value: f64) -> String {
 mod tests {
     use super::{charts, row};
     use ringfort_base::time;
-    use ringfort_diagnostics::blackbox::last_minutes::LookView;
+    use ringfort_diagnostics::inside::last_minutes::LookView;
 
     fn samples(values: &[f64]) -> Vec<LookView> {
         let sample = |(at, value): (usize, &f64)| LookView {

@@ -15,7 +15,7 @@ use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::units;
-use ringfort_diagnostics::blackbox::last_minutes::PeerRecords;
+use ringfort_diagnostics::inside::last_minutes::PeerRecords;
 use ringfort_diagnostics::inside::{Inside, TaskView};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;

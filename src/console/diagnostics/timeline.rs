@@ -9,7 +9,7 @@ use axum::http::Uri;
 use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_http::query::bad_parameter;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 use crate::alarms::AlarmView;
 use crate::page::{Answer, Page, Refused, Section, Visit};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use crate::form::{self, Form};
 use ringfort_base::search::Phrase;
 use ringfort_http::problem::Problem;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::{Rule, Table};
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
 /// A table may have thousands of rules. The search finds the others.

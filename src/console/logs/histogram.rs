@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 
 use ringfort_base::{time, units};
-use ringfort_diagnostics::logs::merged::LineView;
+use ringfort_diagnostics::log_search::LineView;
 use ringfort_proto::diagnostics::search::Level;
 
 use super::{FilterForm, LOGS};

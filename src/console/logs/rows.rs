@@ -9,7 +9,7 @@ use crate::show;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_base::time;
-use ringfort_diagnostics::logs::merged::LineView;
+use ringfort_diagnostics::log_search::LineView;
 use ringfort_observe::crash::CrashId;
 use ringfort_observe::logline::Record;
 use ringfort_proto::diagnostics::search::Key;

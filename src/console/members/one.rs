@@ -25,8 +25,8 @@ use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::member::view::MayReturn;
-use ringfort_proto::control::Refused;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::refusal::Refused;
 use ringfort_runtime::error::NodeError;
 
 const MEMBER_PARAM: Param = Param::from_pattern(ONE);

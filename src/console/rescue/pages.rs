@@ -13,7 +13,7 @@ use crate::rescue::{DISK, OVERVIEW, RescueFrame};
 use crate::{crashes, logs, page};
 use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_diagnostics::bundle::BundleOptions;
-use ringfort_diagnostics::logs::merged::LogPage;
+use ringfort_diagnostics::log_search::LogPage;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_diagnostics::rescue::examine::ExaminingView;
 use ringfort_diagnostics::rescue::summary::Overview;

@@ -15,8 +15,8 @@ use ringfort_http::problem::Problem;
 use ringfort_hub::view::Pending;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::format::Level;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
+use ringfort_proto::level::Level;
 use ringfort_runtime::vendor::Channel;
 
 /// The path of the page, and the action that uploads a release.

@@ -16,8 +16,8 @@ use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::history::Lineage;
+use ringfort_proto::level::Level;
 
 /// How often a node without a leader compares its history, and the timeout of that request.
 pub const COMPARE_INTERVAL: Duration = Duration::from_secs(2);

@@ -19,7 +19,8 @@ use ringfort_base::limits::{
     CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT,
 };
 use ringfort_base::{codec, time};
-use ringfort_proto::control::{Applied, Command, State};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::{Command, State};
 
 impl Consensus for Group {
     fn propose(&self, command: Command) -> Proposal<'_> {

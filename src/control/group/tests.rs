@@ -15,13 +15,14 @@ use crate::task::spawn;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
+use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::voters::Candidate;
-use ringfort_proto::control::{Applied, Command, State};
+use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::level::Level;
 use ringfort_store::journal::recovery;
 
 mod alone;

@@ -8,7 +8,7 @@ use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::alarm::detect::ManyRefused;
 use ringfort_observe::refusals::TokenState;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
     /// Reports the groups of requests that keep `failing` because of their token, and a high rate

@@ -2,7 +2,7 @@
 
 use crate::alarms::Alarms;
 use ringfort_observe::alarm::Finding;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
     /// Records that the local control socket could not be created. The node runs without it.

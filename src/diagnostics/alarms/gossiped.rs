@@ -7,8 +7,8 @@ use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Alarm, AlarmDocument, Finding, Key, Subject};
+use ringfort_proto::alarm_code::CodeSet;
 use ringfort_proto::cluster::member::view::{PeerState, Status};
-use ringfort_proto::diagnostics::alarm_code::CodeSet;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::join::join_all;
 
@@ -145,7 +145,7 @@ impl AllAlarms {
 #[cfg(test)]
 mod tests {
     use super::describe_last_alarms;
-    use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
+    use ringfort_proto::alarm_code::{Code, CodeSet};
 
     #[test]
     fn last_alarms_of_a_vanished_node_are_described() {

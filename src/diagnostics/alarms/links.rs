@@ -6,9 +6,9 @@ use std::time::Duration;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_ROUND_TRIP_MAX, CONTROL_THROUGHPUT_MIN, FLAPS_WINDOW};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// A node that is suspected this often within [`FLAPS_WINDOW`] raises an alarm. One suspicion may
 /// be a load spike, and two may be the same event as seen by two nodes.

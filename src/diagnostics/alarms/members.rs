@@ -7,9 +7,9 @@ use ringfort_base::release;
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
 use ringfort_proto::control::members::Member;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// What is known about a node besides its [`PeerState`].
 #[derive(Debug, Default)]

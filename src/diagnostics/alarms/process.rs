@@ -9,7 +9,7 @@ use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
 use ringfort_base::time::SteadyTime;
 use ringfort_base::{cgroup, open_files, program, release};
 use ringfort_observe::alarm::Finding;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::procfs;
 
 /// The alarm lasts this long after the node hit its limit of open files. Waiting connections make

@@ -8,9 +8,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
 use ringfort_base::time::{SteadyTime, millis};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::margin;
 
 /// The most machines that one alarm names, so that the list can be read at a glance.
@@ -265,8 +265,8 @@ mod tests {
 
     use super::{list_nodes, voter_findings};
     use ringfort_base::id::NodeId;
+    use ringfort_proto::alarm_code::Code;
     use ringfort_proto::control::State;
-    use ringfort_proto::diagnostics::alarm_code::Code;
 
     #[test]
     fn who_is_missing_is_named_and_a_few_of_many() {

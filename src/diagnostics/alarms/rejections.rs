@@ -7,8 +7,8 @@ use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::alarm::rejections::{Fault, ManyRejected};
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::State;
-use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {

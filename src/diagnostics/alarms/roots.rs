@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::alarms::Alarms;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_store::roots::LostFile;
 
 /// Reports a directory that was removed, renamed or hidden by a mount. `gone` is its former path.

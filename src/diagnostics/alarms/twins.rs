@@ -3,7 +3,7 @@
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
     pub(super) fn duplicate_node_findings(&self) -> Vec<Finding> {

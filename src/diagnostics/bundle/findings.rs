@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use ringfort_base::flight::cut;
 use ringfort_observe::alarm::machine_prefix;
-use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
+use ringfort_proto::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::resource::Resource;
 

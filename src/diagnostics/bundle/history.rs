@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use crate::bundle::Bundles;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
+use ringfort_proto::access::audit::migrate;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::control::difference::private;
-use ringfort_proto::migrate;
+use ringfort_proto::privacy::private;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -195,7 +195,7 @@ fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut read_quota = 0..STEPS_MAX / 2;
     let action = |step: &Step| {
         step.action
-            .unwrap_or_else(|| migrate::audit::record(&step.what).action)
+            .unwrap_or_else(|| migrate::record(&step.what).action)
     };
     let is_within_quota =
         |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();

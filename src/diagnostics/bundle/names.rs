@@ -259,7 +259,7 @@ impl Pseudonyms {
         pseudonym
     }
 
-    /// Hides what `difference::private` has marked. A text that was cut short may lack the closing
+    /// Hides what `privacy::private` has marked. A text that was cut short may lack the closing
     /// mark.
     fn without_private(&mut self, text: &str) -> String {
         let mut parts = text.split('“');

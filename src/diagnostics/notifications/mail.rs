@@ -13,8 +13,8 @@ use lettre::message::{Attachment, Body, MultiPart, SinglePart};
 use parking_lot::Mutex;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::Subject;
-use ringfort_proto::control::difference::private;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
+use ringfort_proto::privacy::private;
 
 use crate::alarms::Alarms;
 use crate::bundle::{Bundle, Bundles};

@@ -21,7 +21,7 @@ use crate::alarms::Alarms;
 use crate::status::StatusReporter;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
-use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::stopping::Stopping;

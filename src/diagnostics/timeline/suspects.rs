@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use ringfort_base::time;
 use ringfort_observe::timeline::changes::{self, Effects, Impact};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 

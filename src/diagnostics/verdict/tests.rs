@@ -3,7 +3,7 @@
 use super::{Assessment, Evidence, State};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 fn healthy<'e>() -> Evidence<'e> {
     let names = [(NodeId(3), "n3".to_owned())].into();

@@ -6,10 +6,10 @@ use serde::de::IgnoredAny;
 
 use ringfort_base::codec::Blob;
 use ringfort_base::message;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{BODY_BYTES_MAX, Content, routes};
 use ringfort_proto::kv::object::check_content_type;
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::text::TextReader;
 

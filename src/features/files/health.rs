@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{FileRef, Files};
 use ringfort_base::codec;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::files::Version;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;

@@ -23,7 +23,7 @@ use ringfort_base::search::Phrase;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{
     DeviceSearch, DevicesRequest, DiagnosisQuery, DiagnosisResponse,
 };

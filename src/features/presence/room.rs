@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::{Presence, TrackedBucket};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{
     BUCKETS_MAX, BUCKETS_OF_TOKENS_MAX, IDS_MAX, IDS_OF_A_DEVICE_MAX, IDS_OF_TOKENS_MAX,
 };
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share::Share;

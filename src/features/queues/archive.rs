@@ -16,7 +16,7 @@ use ringfort_proto::kv::map::JSON;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::kv::strong::operation::{Operation, etag};
+use ringfort_proto::paxos::operation::{Operation, etag};
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::{Job, Row};
 use ringfort_proto::queue::step::{JobCommand, Reply, Step, TargetJobs};

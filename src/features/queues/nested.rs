@@ -15,13 +15,13 @@ use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::{checksum, time};
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::turn::Refusal;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::UNGROUPED_PREFIX;
 use ringfort_proto::queue::id::{RunningJob, Tag};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
 /// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is

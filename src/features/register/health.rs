@@ -7,7 +7,7 @@ use serde_json::json;
 use super::Registers;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;

@@ -12,7 +12,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::rows::Way;
-use ringfort_proto::kv::strong::operation;
+use ringfort_proto::paxos::operation;
 use ringfort_proto::register::Row;
 use ringfort_proto::tasks::lives::Lives;
 

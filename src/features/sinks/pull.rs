@@ -19,7 +19,7 @@ use ringfort_proto::change_log::pace::BatchSizer;
 use ringfort_proto::change_log::progress::{Outcome, Progress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::sink::SITE;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;

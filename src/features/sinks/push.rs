@@ -29,7 +29,7 @@ use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
 use ringfort_proto::change_log::progress::Outcome;
 use ringfort_proto::change_log::sink::{self, Sink};
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_runtime::outcomes;
 use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker;

@@ -16,7 +16,7 @@ use ringfort_net::call::session::{BufferedResponse, Session, SessionError};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
-use ringfort_proto::control::format::Level;
+use ringfort_proto::level::Level;
 use ringfort_proto::site::Dial;
 use ringfort_proto::site::exchange::{self, Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;

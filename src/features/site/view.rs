@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::schema;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::secret::Secret;
 use ringfort_proto::site::Direction;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -14,9 +14,9 @@ use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::row_write::ExistingRow;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::level::Level;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
 use ringfort_proto::sources::guard::{Comparison, ImportFailure};
 use ringfort_proto::sources::state::{

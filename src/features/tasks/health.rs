@@ -8,7 +8,7 @@ use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::shared;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;

@@ -15,10 +15,10 @@ use super::{WatchedBucket, Watches};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::partition;
 use ringfort_proto::watch::feed::{Cursor, Page};
 use ringfort_proto::watch::tracker::{Effect, TICK_MS, Tracker};
 use ringfort_runtime::cluster::transport::Waiting;
@@ -152,7 +152,7 @@ impl Driver {
                 self.polled.remove(&node);
                 let watched_partition = |key: &[u8]| {
                     (clients.audience.is_watched(key) || clients.waiters.contains_key(key))
-                        .then(|| ring::partition_of(bucket, key))
+                        .then(|| partition::partition_of(bucket, key))
                 };
                 if let Some(page) = page {
                     self.tracker

@@ -7,7 +7,7 @@ use axum::response::Response;
 use futures_util::StreamExt;
 
 use ringfort_node::Node;
-use ringfort_proto::access::credential::Credential;
+use ringfort_proto::control::credential::Credential;
 
 /// Marks a response that streams a file. It holds little memory, so its reader may be slow.
 #[derive(Clone, Copy)]

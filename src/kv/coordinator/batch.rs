@@ -313,7 +313,7 @@ mod tests {
     use ringfort_base::id::{BucketId, NodeId};
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_proto::kv::object::Object;
-    use ringfort_proto::message::{Sealed, WireKey};
+    use ringfort_proto::kv::wire::{Sealed, WireKey};
 
     /// Returns the writes in each message, if a message holds `capacity` merges.
     fn packed(capacity: usize, owners: &[[u64; 2]]) -> Vec<Vec<usize>> {

@@ -11,9 +11,8 @@ use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
-use ringfort_proto::message::{
-    Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey,
-};
+use ringfort_proto::kv::wire::WireKey;
+use ringfort_proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why};
 use ringfort_runtime::cluster::Forwarding;
 use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting};
 use ringfort_runtime::control::view::View;

@@ -17,10 +17,10 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
+use ringfort_proto::kv::partition;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{
@@ -119,7 +119,7 @@ impl Walk {
         Self {
             kv,
             bucket,
-            partitions: ring::partition_of_all(bucket, &range.prefix)
+            partitions: partition::partition_of_all(bucket, &range.prefix)
                 .map_or(Partitions::ALL, |one| Partitions::from_iter([one])),
             range,
             depth,

@@ -7,7 +7,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::kv::strong::wire::{Answer, Step, StrongRequest};
+use ringfort_proto::paxos::wire::{Answer, Step, StrongRequest};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;

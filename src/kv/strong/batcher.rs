@@ -19,8 +19,8 @@ use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
-use ringfort_proto::kv::strong::wire::{Answer, Step, StrongRequest};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::paxos::wire::{Answer, Step, StrongRequest};
 use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 

@@ -9,7 +9,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::quorum::Owners;
-use ringfort_proto::kv::strong::promise::Promise;
+use ringfort_proto::paxos::promise::Promise;
 use ringfort_store::cache_size;
 
 /// The size of the cache, which is enough for about 70,000 keys that this node owns.

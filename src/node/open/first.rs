@@ -10,7 +10,7 @@ use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_proto::control;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::format::Level;
+use ringfort_proto::level::Level;
 use ringfort_store::identity::Identity;
 
 /// How long a joining node waits for the cluster's state before it logs the likely causes.

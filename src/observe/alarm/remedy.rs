@@ -2,7 +2,7 @@
 //! that replaces the commands in the alarm.
 
 use ringfort_base::id::NodeId;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::resource::ResourceKind;
 

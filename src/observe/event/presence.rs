@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use crate::alarm::{Key, Subject};
 use crate::event::{ClusterSnapshot, MemberSnapshot};
 use ringfort_base::id::NodeId;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
@@ -103,9 +103,9 @@ mod tests {
     use crate::alarm::{Key, Subject};
     use crate::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
     use ringfort_base::id::NodeId;
+    use ringfort_proto::alarm_code::Code;
     use ringfort_proto::cluster::member::view::Status;
     use ringfort_proto::control::members::MemberState;
-    use ringfort_proto::diagnostics::alarm_code::Code;
 
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);

@@ -7,9 +7,9 @@ use super::{
 use crate::alarm::{Key, Subject};
 use crate::event::{AlarmSnapshot, EVENTS_KEPT, REPAIR_REPORT_INTERVAL_MS};
 use ringfort_base::id::NodeId;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::diagnostics::alarm_code::Code;
 
 fn member(status: Status) -> MemberSnapshot {
     let name = "n2".to_owned();

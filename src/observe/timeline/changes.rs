@@ -4,7 +4,7 @@
 use super::Entry;
 use crate::event::Kind;
 use ringfort_proto::access::audit::record::AuditAction as Action;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 

@@ -3,7 +3,7 @@
 
 use super::{CauseRule, Entry};
 use crate::event::Kind;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 
 /// The possible causes of `effect`, in the order in which they are tried.
 pub(super) fn for_effect(effect: &Entry) -> Vec<CauseRule> {

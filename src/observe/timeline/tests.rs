@@ -8,7 +8,7 @@ use crate::logline::Record;
 use crate::timeline::{TIMELINE_END_MARGIN_MS, TIMELINE_MERGE_MS};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
@@ -26,7 +26,7 @@ fn link(entries: Vec<Entry>) -> Vec<Linked> {
 }
 
 fn is_in_timeline(what: &str) -> bool {
-    Effects::of(migrate::audit::record(what).action).impact != Impact::None
+    Effects::of(ringfort_proto::access::audit::migrate::record(what).action).impact != Impact::None
 }
 
 /// Builds the entry that `reporter` makes at `at_ms` about `node`.

@@ -19,10 +19,10 @@ use crate::cluster::Cluster;
 use crate::cluster::transport::{Lane, NotAnswered};
 use crate::join::join_all;
 use ringfort_base::id::NodeId;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::{
     DevicesRequest, DiagnosisQuery, DiagnosisRequest, DiagnosisResponse,
 };
+use ringfort_proto::level::Level;
 
 /// The timeout for a response from memory. It is short, because a console page waits for it.
 pub const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -12,6 +12,7 @@ use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
 use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Alarm, Subject};
+use ringfort_proto::alarm_code::{Code, CodeSet};
 use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews, News};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::cluster::ring::layout::List;
@@ -20,7 +21,6 @@ use ringfort_proto::cluster::ring::survives::Margin;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::Member;
 use ringfort_proto::control::part::Drain;
-use ringfort_proto::diagnostics::alarm_code::{Code, CodeSet};
 
 /// The load of a node, as gossip carries it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,10 +5,13 @@ use std::collections::BTreeSet;
 use crate::caller::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::control::schemas::SchemaCommand;
-use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
+use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
+use ringfort_proto::refusal::Reason;
+use ringfort_proto::refusal::Refused;
+use ringfort_proto::restore_marker;
 
 /// A requested bucket definition. An unset option keeps its current value, or gets the default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -87,7 +90,7 @@ impl Control {
         mut options: BucketOptions,
     ) -> Result<bool, NodeError> {
         self.view().check_open(name)?;
-        if restore::is_marker(name) {
+        if restore_marker::is_marker(name) {
             return Err(NodeError::Control(Refused::BadName(
                 "this name is reserved for restores".to_owned(),
             )));

@@ -4,8 +4,8 @@
 use crate::caller::Caller;
 use crate::control::Control;
 use ringfort_proto::access::audit::record::{AuditAction, Detail};
-use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::partition;
 use ringfort_proto::resource::ResourceKind;
 
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +75,7 @@ impl Control {
     /// The audit names a key by its hash, because keys may contain personal data and many people
     /// read the audit.
     fn key_hash(&self, bucket: &str, key: &Key) -> Option<u64> {
-        Some(ring::hash_of(
+        Some(partition::hash_of(
             self.view().of_any_kind(bucket).ok()?.id,
             key.as_bytes(),
         ))

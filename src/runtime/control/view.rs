@@ -13,12 +13,13 @@ use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::ring::layout;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
-use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::control::{Bucket, State, restore};
+use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Quorum;
+use ringfort_proto::refusal::Reason;
+use ringfort_proto::restore_marker;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
 
@@ -251,7 +252,9 @@ impl View {
     /// A user's bucket, even while it is being restored.
     pub fn defined(&self, bucket: &str) -> Result<&Bucket, NodeError> {
         match self.state.buckets.get(bucket) {
-            Some(found) if !key::is_internal_bucket(bucket) && !restore::is_marker(bucket) => {
+            Some(found)
+                if !key::is_internal_bucket(bucket) && !restore_marker::is_marker(bucket) =>
+            {
                 Ok(found)
             }
             _ => Err(NodeError::NoSuchBucket {

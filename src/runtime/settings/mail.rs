@@ -11,8 +11,8 @@ use lettre::message::{Mailbox, MultiPart, SinglePart};
 use crate::settings::support::Support;
 use ringfort_base::rng;
 use ringfort_config::Config;
-use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::MAIL_SERVER;
+use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailOptions {
@@ -282,7 +282,7 @@ pub fn one_line(text: &str) -> String {
 mod tests {
     use super::{MailOptions, Security, parse_relay_url};
     use ringfort_config::Config;
-    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::secret::Secret;
 
     #[test]
     fn the_password_in_a_machines_file_never_goes_to_a_relay_that_an_admin_named() {

@@ -2,8 +2,8 @@
 
 use ringfort_base::checksum;
 use ringfort_config::Config;
-use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{S3_SECRET, S3_URL, Settings};
+use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct S3Folder {

@@ -15,11 +15,11 @@ use ringfort_config::Source;
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::rejection::{Reason, invalid_field};
-use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, S3_URL};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
+use ringfort_proto::refusal::{Reason, invalid_field};
+use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Setting")]

@@ -2,9 +2,9 @@
 
 use ringfort_config::Config;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::access::sign_on;
-use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::settings::{OIDC_SECRET, Settings};
+use ringfort_proto::control::sign_on;
+use ringfort_proto::secret::Secret;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignOnOptions {

@@ -10,7 +10,7 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::message::Sealed;
+use ringfort_proto::kv::wire::Sealed;
 
 pub struct Merging {
     /// `None` if the result is already durable.

@@ -15,7 +15,7 @@ use ringfort_base::codec::{self, DecodeError};
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Object, verified};
-use ringfort_proto::message::Sealed;
+use ringfort_proto::kv::wire::Sealed;
 
 impl<D: Disk, I: Index> Store<D, I> {
     /// Reads the newest durable version of a key.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
-use ringfort_proto::message::Sealed;
+use ringfort_proto::kv::wire::Sealed;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::memory::MemoryIndex;

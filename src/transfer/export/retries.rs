@@ -6,8 +6,8 @@ use tokio::time::sleep;
 
 use ringfort_base::backoff::Backoff;
 use ringfort_base::time;
-use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::random::draw;
 
 /// How long a page is retried. This is long enough for another machine to restart.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,10 +12,10 @@ use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::control::difference::private;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_proto::kv::rows::Way;
+use ringfort_proto::privacy::private;
 use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.

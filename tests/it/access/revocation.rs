@@ -192,13 +192,13 @@ async fn streams_end_with_their_token_although_its_name_is_reused() {
     for path in ["/v1/logs?follow=true", "/v1/events"] {
         let mut stream = send(&app, Method::GET, path, &[], "").await;
         assert!(stream.head.status == 200);
-        assert!(stream.piece().await.unwrap().is_some());
+        assert!(stream.read_chunk().await.unwrap().is_some());
         streams.push(stream);
     }
     rotate(&node).await;
     for mut stream in streams {
         eventually("the end of the stream", async || {
-            stream.piece().await.unwrap().is_none().then_some(())
+            stream.read_chunk().await.unwrap().is_none().then_some(())
         })
         .await;
     }
@@ -252,7 +252,7 @@ async fn a_download_breaks_off_when_its_token_is_removed() {
     let mut export = send(&app, Method::GET, "/v1/buckets/b/export", &[], "").await;
     assert_eq!(export.head.status, 200);
     rotate(&node).await;
-    while let Ok(piece) = export.piece().await {
+    while let Ok(piece) = export.read_chunk().await {
         assert!(piece.is_some(), "the export ended as if it were complete");
     }
 }

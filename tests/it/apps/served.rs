@@ -1,6 +1,6 @@
 //! The streams of `ctx.live` and the files of `ctx.file`.
 
-use ringfort::cli::client::Answer;
+use ringfort::cli::client::NodeResponse;
 
 use crate::support::console::{Browser, until_it_says};
 use crate::support::http::get;
@@ -8,7 +8,7 @@ use crate::support::metrics::metric;
 use crate::support::web::{WebSite, fetch};
 use crate::support::{Reply, TIMEOUT, call, eventually, watch};
 
-async fn listen(browser: &Browser) -> Answer {
+async fn listen(browser: &Browser) -> NodeResponse {
     let mut stream = browser.stream("/app/open/live?prefix=room/").await;
     until_it_says(&mut stream, &mut String::new(), "event: reset").await;
     stream
@@ -25,7 +25,7 @@ async fn put_note(site: &WebSite, key: &str) {
 
 /// Checks that the stream ends, without a change that is made from now on. The key must be new,
 /// because a stream can get a change that was made just before it opened.
-async fn assert_ends(site: &WebSite, stream: Answer, key: &str, reason: &str) {
+async fn assert_ends(site: &WebSite, stream: NodeResponse, key: &str, reason: &str) {
     put_note(site, key).await;
     let rest = tokio::time::timeout(TIMEOUT, Reply::read(stream))
         .await

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::cli::client::{Answer, Client};
+use ringfort::cli::client::{Client, NodeResponse};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -52,7 +52,7 @@ async fn backup() -> (Vec<u8>, String) {
 }
 
 /// Returns when the restore has created its bucket.
-async fn begin(admin: &Client, query: &str, file: &[u8]) -> Answer {
+async fn begin(admin: &Client, query: &str, file: &[u8]) -> NodeResponse {
     let lines = [("accept", "application/x-ndjson")];
     let running = send(
         admin,

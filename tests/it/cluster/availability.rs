@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::time::WallTime;
-use ringfort::cli::client::{Answer, Client};
+use ringfort::cli::client::{Client, NodeResponse};
 use ringfort::net::client::full_body;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -105,9 +105,9 @@ impl Devices {
 }
 
 /// A refusal, as far as it arrives: its node may be killed meanwhile.
-async fn told_by(mut answer: Answer) -> String {
+async fn told_by(mut answer: NodeResponse) -> String {
     let mut text = format!("{} ", answer.head.status.as_u16());
-    while let Ok(Ok(Some(piece))) = tokio::time::timeout(OP_TIMEOUT, answer.piece()).await {
+    while let Ok(Ok(Some(piece))) = tokio::time::timeout(OP_TIMEOUT, answer.read_chunk()).await {
         text += &String::from_utf8_lossy(&piece);
     }
     text

@@ -12,9 +12,8 @@ use ringfort::net::tls::PeerIdentity;
 use ringfort::net::wire::Lane;
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::object::{Action, Basis, Condition};
-use ringfort::proto::message::{
-    Forwarded, Request, RequestFrame, Response, ResponseFrame, Why, WireKey,
-};
+use ringfort::proto::kv::wire::WireKey;
+use ringfort::proto::message::{Forwarded, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort::store::identity;
 use serde_json::{Value, json};
 

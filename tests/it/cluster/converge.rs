@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use ringfort::base::id::{BucketId, PartitionId};
-use ringfort::proto::cluster::ring::partition_of;
+use ringfort::proto::kv::partition::partition_of;
 use ringfort::store::index::{Change, Index, directory};
 use rustix::process::Signal;
 use serde_json::{Value, json};

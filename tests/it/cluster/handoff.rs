@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use hyper::Method;
 use ringfort::base::id::BucketId;
 use ringfort::cli::client::Client;
-use ringfort::proto::cluster::ring::partition_of;
+use ringfort::proto::kv::partition::partition_of;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{free_ports, rounds};

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use ringfort::base::limits::OPERATION_BUDGET;
 use ringfort::cli::client::Client;
 use ringfort::net::client::full_body;
-use ringfort::runtime::admission::{REQUEST_WAIT_MAX, REQUESTS_MAX};
+use ringfort::runtime::admission::REQUEST_WAIT_MAX;
+use ringfort::runtime::pool_sizes::REQUESTS_MAX;
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
 

@@ -808,7 +808,7 @@ async fn live_views_of_the_cluster_bring_what_changed_and_nothing_twice() {
         let mut beats = 0;
         while beats < 3 {
             let piece = stream
-                .piece()
+                .read_chunk()
                 .await
                 .map_err(|failure| failure.message)
                 .unwrap()
@@ -859,12 +859,12 @@ fn ticks(pid: u64) -> u64 {
 }
 
 /// Reads a stream as a browser does, until so many beats have come.
-async fn watch(mut stream: ringfort::cli::client::Answer, beats: usize) -> usize {
+async fn watch(mut stream: ringfort::cli::client::NodeResponse, beats: usize) -> usize {
     let mut seen = 0;
     let mut bytes = 0;
     while seen < beats {
         let piece = stream
-            .piece()
+            .read_chunk()
             .await
             .map_err(|failure| failure.message)
             .unwrap()

@@ -904,7 +904,7 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     text.clear();
     until_it_says(&mut stream, &mut text, "event: end").await;
     while stream
-        .piece()
+        .read_chunk()
         .await
         .map_err(|f| f.message)
         .unwrap()

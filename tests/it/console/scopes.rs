@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringfort::console::settings::users::FOR_PEOPLE;
+use ringfort::console::settings::users::USER_SCOPES;
 
 use crate::support::console::Browser;
 use crate::support::crawl::route_of;
@@ -85,7 +85,7 @@ async fn no_link_or_button_ends_in_403_or_404() {
     queues::until_alarm(&fixture.owner, "jobs_dead", true).await;
 
     let mut dead_ends = Vec::new();
-    for scope in FOR_PEOPLE {
+    for scope in USER_SCOPES {
         let browser = Browser::signed_in(
             &fixture.node,
             &scope.name().replace(':', "-"),

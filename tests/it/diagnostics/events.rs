@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::cli::client::{Answer, Client};
+use ringfort::cli::client::{Client, NodeResponse};
 use ringfort::runtime::admission::{EVENT_STREAMS_MAX, OWNER_STREAMS_MAX};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -50,11 +50,11 @@ fn is(event: &Value, kind: &str, node: u64) -> bool {
 }
 
 /// Reads a stream until it has said this.
-async fn hears(answer: &mut Answer, what: &str) -> String {
+async fn hears(answer: &mut NodeResponse, what: &str) -> String {
     let mut said = String::new();
     while !said.contains(what) {
         let piece = answer
-            .piece()
+            .read_chunk()
             .await
             .map_err(|failure| failure.message)
             .unwrap();
@@ -206,7 +206,7 @@ async fn at_a_terminal_events_are_lines_and_follow_over_a_restart() {
 }
 
 /// A stream that has begun.
-async fn following(client: &Client) -> Answer {
+async fn following(client: &Client) -> NodeResponse {
     let mut stream = send(client, Method::GET, "/v1/events", &[], "").await;
     assert_eq!(stream.head.status, 200);
     hears(&mut stream, "node_started").await;
@@ -215,7 +215,7 @@ async fn following(client: &Client) -> Answer {
 
 /// One too many is refused at once, with the word when to come again; once one has gone there is
 /// room for another one.
-async fn are_bounded(client: &Client, streams_max: usize) -> Vec<Answer> {
+async fn are_bounded(client: &Client, streams_max: usize) -> Vec<NodeResponse> {
     let mut streams = Vec::new();
     for _ in 0..streams_max {
         streams.push(following(client).await);

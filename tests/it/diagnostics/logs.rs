@@ -513,7 +513,9 @@ async fn who_follows_gets_lines_as_they_come_also_behind_the_last_one_that_was_s
             .collect::<Vec<_>>()
     };
     while buckets(&told).len() < 3 {
-        told.push_str(std::str::from_utf8(&stream.piece().await.ok().flatten().unwrap()).unwrap());
+        told.push_str(
+            std::str::from_utf8(&stream.read_chunk().await.ok().flatten().unwrap()).unwrap(),
+        );
     }
     assert_eq!(
         call(
@@ -528,7 +530,9 @@ async fn who_follows_gets_lines_as_they_come_also_behind_the_last_one_that_was_s
         201
     );
     while buckets(&told).len() < 4 {
-        told.push_str(std::str::from_utf8(&stream.piece().await.ok().flatten().unwrap()).unwrap());
+        told.push_str(
+            std::str::from_utf8(&stream.read_chunk().await.ok().flatten().unwrap()).unwrap(),
+        );
     }
     assert_eq!(buckets(&told), ["b0", "b1", "b2", "later"]);
 }
@@ -731,7 +735,7 @@ impl LineFilter for Fits {
     }
 
     fn takes(&self, line: &[u8]) -> bool {
-        self.0.fits(line)
+        self.0.matches(line)
     }
 }
 
@@ -741,7 +745,7 @@ fn a_log_takes_lines_without_waiting_and_keeps_them_in_order() {
     let kept = Logs::new();
     kept.keep(&dir.path().join("log"), NodeId(7)).unwrap();
     let before = kept.stamp();
-    kept.hear(Stamp(before.0 + 1_000_000));
+    kept.observe_stamp(Stamp(before.0 + 1_000_000));
     assert!(
         kept.stamp().0 > before.0 + 1_000_000,
         "what was heard is earlier than what is said then"

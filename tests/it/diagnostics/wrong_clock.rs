@@ -45,7 +45,7 @@ async fn lines_from_the_future_are_shown_only_on_request_and_stop_no_follower() 
     let mut stream = send(&owner, hyper::Method::GET, "/v1/logs?follow=true", &[], "").await;
     call(&node.owner(), "PUT", "/v1/buckets/afterwards", &[], "{}").await;
     eventually("the new line", async || {
-        String::from_utf8_lossy(&stream.piece().await.unwrap().unwrap())
+        String::from_utf8_lossy(&stream.read_chunk().await.unwrap().unwrap())
             .contains("afterwards")
             .then_some(())
     })

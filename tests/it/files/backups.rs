@@ -43,7 +43,7 @@ async fn each_restored_file_is_one_whole_version_however_often_it_was_replaced()
     let mut backup = Vec::new();
     let before = read().await;
     while read().await < before + MIB as u64 {
-        backup.extend(answer.piece().await.unwrap().unwrap());
+        backup.extend(answer.read_chunk().await.unwrap().unwrap());
     }
     replace_often().await;
     backup.extend(rest_of(answer).await.unwrap());

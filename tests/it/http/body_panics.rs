@@ -121,7 +121,7 @@ async fn a_body_that_breaks_off_by_a_panic_never_looks_whole_and_nobody_else_not
         assert_eq!(answer.head.status, 200, "{word}: it had begun well");
         let mut came = 0;
         let broken = loop {
-            match answer.piece().await {
+            match answer.read_chunk().await {
                 Ok(Some(piece)) => came += piece.len(),
                 Ok(None) => panic!("{word}: {came} of {} bytes look whole", whole.body.len()),
                 Err(failure) => break failure.message,
@@ -165,7 +165,7 @@ async fn a_body_that_breaks_off_by_a_panic_never_looks_whole_and_nobody_else_not
             2
         );
         assert!(
-            other.piece().await.is_ok_and(|piece| piece.is_some()),
+            other.read_chunk().await.is_ok_and(|piece| piece.is_some()),
             "{word}"
         );
         let again = call(&node.owner(), "GET", path, &[], "").await;

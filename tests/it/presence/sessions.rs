@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hyper::Method;
 use ringfort::base::time::{self, WallTime};
-use ringfort::cli::client::{Answer, Client, Connection};
+use ringfort::cli::client::{Client, Connection, NodeResponse};
 use ringfort::net::client::full_body;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ async fn renew(client: &Client, rest: &str, body: &str) -> bool {
 }
 
 struct Watcher {
-    answer: Answer,
+    answer: NodeResponse,
     lines: VecDeque<String>,
     rest: String,
 }
@@ -81,7 +81,8 @@ impl Watcher {
                     return serde_json::from_str(data).unwrap();
                 }
             }
-            self.rest += std::str::from_utf8(&self.answer.piece().await.unwrap().unwrap()).unwrap();
+            self.rest +=
+                std::str::from_utf8(&self.answer.read_chunk().await.unwrap().unwrap()).unwrap();
             let whole = self.rest.rfind('\n').map_or(0, |end| end + 1);
             self.lines
                 .extend(self.rest.drain(..whole).as_str().lines().map(str::to_owned));
@@ -231,14 +232,9 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
             if event["deleted"] == true {
                 let device: usize = event["key"].as_str().unwrap().parse().unwrap();
                 let silence = fleet.renewed.borrow()[&device].elapsed();
-                assert!(
-                    fleet.is_killed.get(),
-                    "{device} departed {silence:?} after a renewal"
-                );
-                assert!(
-                    falls_silent(device),
-                    "{device} departed {silence:?} after a renewal"
-                );
+                let departure = format!("{device} departed {silence:?} after a renewal");
+                assert!(fleet.is_killed.get(), "{departure}");
+                assert!(falls_silent(device), "{departure}");
                 departed
                     .borrow_mut()
                     .entry(device)

@@ -775,7 +775,7 @@ async fn the_console_makes_changes_approves_and_removes_a_source() {
     .await;
     let mut events = String::new();
     while !events.contains("event: beat") {
-        events += &String::from_utf8_lossy(&live.piece().await.ok().flatten().unwrap());
+        events += &String::from_utf8_lossy(&live.read_chunk().await.ok().flatten().unwrap());
     }
     assert!(events.contains("event: main"), "{events}");
     assert!(events.contains("Table of runs"), "{events}");

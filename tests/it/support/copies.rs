@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::net::client::full_body;
-use ringfort::proto::cluster::ring::partition_of;
+use ringfort::proto::kv::partition::partition_of;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::proto::control::format::Level;
+use ringfort::proto::level::Level;
 use ringfort::runtime::program::TARGET;
 use serde_json::Value;
 use zipsign_api::SigningKey;

@@ -143,10 +143,10 @@ async fn measure_etcd(program: &str) {
         .send(Method::POST, "/v3/watch", &[], full_body(wish.to_string()))
         .await
         .unwrap();
-    let mut unread = stream.piece().await.unwrap().unwrap().to_vec();
+    let mut unread = stream.read_chunk().await.unwrap().unwrap().to_vec();
     let noted = heard.clone();
     tokio::spawn(async move {
-        while let Ok(Some(piece)) = stream.piece().await {
+        while let Ok(Some(piece)) = stream.read_chunk().await {
             unread.extend(piece);
             while let Some(end) = unread.iter().position(|byte| *byte == b'\n') {
                 let line: Value = serde_json::from_slice(unread.drain(..=end).as_slice()).unwrap();

@@ -5,14 +5,14 @@ use crate::node::log::{Logged, Purpose};
 use crate::queue::Us;
 use crate::wire::Wanted;
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::change_log::entry::SinkId;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
-use ringfort_proto::kv::strong::operation::Request;
-use ringfort_proto::kv::strong::proposer::Proposer;
-use ringfort_proto::kv::strong::read::FastRead;
+use ringfort_proto::paxos::operation::Request;
+use ringfort_proto::paxos::proposer::Proposer;
+use ringfort_proto::paxos::read::FastRead;
+use ringfort_proto::sink_id::SinkId;
 use ringfort_proto::watch::feed::Cursor;
 
 /// Who waits for a request.

@@ -9,9 +9,9 @@ use crate::log::About;
 use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::Cell;
-use ringfort_proto::kv::strong::operation::{Operation, Outcome};
 use ringfort_proto::kv::strong::outbox::Trim;
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::operation::{Operation, Outcome};
 
 impl Node {
     /// What follows the end of a request that this node has begun.

@@ -14,15 +14,13 @@ use ringfort_base::limits::KEYED_OP_TTL;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Object, Stamp};
-use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
-use ringfort_proto::kv::strong::operation::{
-    OpRetention, Operation, Outcome, ProposalContext, Request,
-};
-use ringfort_proto::kv::strong::promise::Promise;
-use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
-use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::Rules;
+use ringfort_proto::paxos::operation::{OpRetention, Operation, Outcome, ProposalContext, Request};
+use ringfort_proto::paxos::promise::Promise;
+use ringfort_proto::paxos::proposer::{BATCH_MAX, Effect, End, Input, Start};
+use ringfort_proto::paxos::read::{FastRead, Verdict};
 
 /// How long a node hands the requests of a key over at once, after it has met a rival there.
 const CONTENDED_MS: u64 = 1000;

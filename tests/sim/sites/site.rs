@@ -10,7 +10,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{ClusterId, Incarnation, NodeId, OpId, PartitionId};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::purge::{self, Floor};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::causal::{Actor, Context};
@@ -22,6 +21,7 @@ use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{
     Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update,
 };
+use ringfort_proto::level::Level;
 use ringfort_proto::site::exchange::{self, ChangedKey, Floors, Parcel};
 use ringfort_proto::site::first_link::Contents;
 use ringfort_proto::site::{Direction, Link, Role, SiteCommand, Terms};

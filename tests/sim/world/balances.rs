@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::{Action, Condition};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome};
-use ringfort_proto::kv::strong::proposer::End;
+use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::proposer::End;
 use serde_json::{Value, json};
 
 use super::{KEYS, LAST_READS, ROUGH, World};

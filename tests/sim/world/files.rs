@@ -16,9 +16,9 @@ use ringfort_proto::files::{
 };
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
-use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::proposer::End;
 
 const FILES: usize = 2;
 const UPLOADS: usize = 60;

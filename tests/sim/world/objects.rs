@@ -16,8 +16,8 @@ use ringfort_proto::app::row::{Json, Put, Row, Value};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
 use ringfort_proto::due::{self, Cursor};
 use ringfort_proto::kv::object::{Action, Condition, Object};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
-use ringfort_proto::kv::strong::proposer::End;
+use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::proposer::End;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::step::{LeasedJob, Reply};
 

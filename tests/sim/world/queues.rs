@@ -13,9 +13,9 @@ use ringfort_proto::due;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::kv::strong::operation::{Operation, Outcome};
-use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::mutant::Mutant;
+use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::proposer::End;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::{self, Body, Head, Row};
 use ringfort_proto::queue::step::{

@@ -10,9 +10,9 @@ use crate::log::{About, Entry, SINKS, progress_in};
 use crate::net::Host;
 use crate::node::Node;
 use crate::world::{ROUGH, World};
-use ringfort_proto::change_log::entry::SinkId;
 use ringfort_proto::change_log::progress::Outcome;
 use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::sink_id::SinkId;
 
 impl World {
     pub(super) fn make_sinks(&mut self) {

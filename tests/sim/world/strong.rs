@@ -11,8 +11,8 @@ use crate::wire::Word;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Action, Condition, Content, Sibling};
-use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
-use ringfort_proto::kv::strong::proposer::End;
+use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::proposer::End;
 
 /// By then the first machines are a cluster.
 const FORMED: Us = 4_000_000;

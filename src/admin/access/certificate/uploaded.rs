@@ -10,7 +10,7 @@ use super::{Files, InvalidFile, parse};
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::{CertificateView, UPLOADED};
 use ringfort_runtime::cluster::Cluster;

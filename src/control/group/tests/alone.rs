@@ -15,8 +15,9 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::control::recovery::Recovery;
-use ringfort_proto::control::{Applied, Command, Session, Token, User};
+use ringfort_proto::control::{Command, Session, Token, User};
 
 async fn open(dir: &Path) -> Group {
     // Where one is there already, nothing is founded.

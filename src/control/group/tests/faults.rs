@@ -15,7 +15,7 @@ use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 use ringfort_base::time::{self, Uptime};
-use ringfort_proto::control::Applied;
+use ringfort_proto::applied::Applied;
 use ringfort_store::journal::JournalError;
 
 type Outcomes = BTreeMap<String, Result<Applied, ProposeError>>;

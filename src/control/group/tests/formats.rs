@@ -20,7 +20,9 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::control::{Applied, Command, Refused, Session, State, Token, User};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::{Command, Session, State, Token, User};
+use ringfort_proto::refusal::Refused;
 
 const ID: EntryId = EntryId {
     term: 3,

@@ -12,8 +12,10 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
 use ringfort_proto::control::members::{Announcement, Change};
-use ringfort_proto::control::{Applied, Command, Refused};
+use ringfort_proto::refusal::Refused;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all()

@@ -13,8 +13,9 @@ use crate::types::{EntryId, Members, MembershipEntry};
 use crate::{copy, log, recover, snapshot};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_proto::access::rights::Rights;
+use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::durability::VoteGuard;
-use ringfort_proto::control::{Applied, Command, State, Token};
+use ringfort_proto::control::{Command, State, Token};
 use ringfort_store::memory;
 
 /// Starts a stopped node three times, and creates a bucket in each run.

@@ -4,7 +4,8 @@ use crate::consensus::Consensus;
 use crate::group::StartMode;
 use crate::group::tests::{Cluster, cluster_identity, eventually, put};
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
-use ringfort_proto::control::{Applied, Command};
+use ringfort_proto::applied::Applied;
+use ringfort_proto::control::Command;
 
 /// Just below the size limit.
 fn largest(letter: char) -> Command {

@@ -10,7 +10,7 @@ use ringfort_base::{time, units};
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An error without an alarm is a current problem if it has occurred this often, and this recently.

@@ -10,7 +10,7 @@ use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::outcomes::{OK, Series, WRITES};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.

@@ -20,7 +20,7 @@ use ringfort_observe::outcomes::{
     SERVER, Series, WAITING, WRITES,
 };
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// The most lasting changes that are reported. [`OutcomesView::series`] still lists every series.

@@ -10,7 +10,7 @@ use super::outbox::Outbox;
 use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Key, Subject};
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::alarm_code::Code;
 use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::mail::{MailOptions, one_line};

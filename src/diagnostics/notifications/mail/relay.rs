@@ -13,7 +13,7 @@ use lettre::transport::smtp::client::{
 };
 use lettre::transport::smtp::commands::{Data, Ehlo, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, MailBodyParameter, MailParameter};
-use ringfort_proto::control::difference::private;
+use ringfort_proto::privacy::private;
 
 use ringfort_net::resolve;
 use ringfort_net::roots::{self, RootsError};

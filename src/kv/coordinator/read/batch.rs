@@ -14,7 +14,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::quorum::read::Input;
-use ringfort_proto::message::{Request, Response, ResponseFrame, Why, WireKey};
+use ringfort_proto::kv::wire::WireKey;
+use ringfort_proto::message::{Request, Response, ResponseFrame, Why};
 use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 

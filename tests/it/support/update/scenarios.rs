@@ -1,7 +1,7 @@
 //! Update scenarios that run both from this build and from an earlier release.
 
 use futures_util::future::join_all;
-use ringfort::proto::control::format::Level;
+use ringfort::proto::level::Level;
 
 use crate::support::update::site::{Fault, Site};
 use crate::support::{call, eventually};

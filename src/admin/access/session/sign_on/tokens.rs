@@ -219,7 +219,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use ringfort_proto::control::secret::Secret;
+    use ringfort_proto::secret::Secret;
 
     #[test]
     fn only_a_listed_algorithm_with_the_right_key_verifies() {
