@@ -261,57 +261,65 @@ fn node_only_holds_its_parts_and_dispatches_messages() {
 }
 
 #[test]
-fn the_modules_of_http_api_and_apps_import_each_other_in_no_circle() {
-    assert_no_circle("src/http/", ("gate", "route"));
-    assert_no_circle("src/api/", ("kv", "value"));
-    assert_no_circle("src/apps/", ("host", "version"));
+fn no_crate_gains_a_circle_of_imports() {
+    assert!(module_imports("http")["gate"].contains("route"));
+
+    let crates = LAYERS.iter().map(|(name, _)| *name);
+    let with_circles = Vec::from_iter(crates.filter(|name| !unordered_modules(name).is_empty()));
+
+    assert_eq!(with_circles, ["store", "console"]);
 }
 
-/// `known` is one import that the search must find.
-fn assert_no_circle(dir: &str, known: (&str, &str)) {
-    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
-    for (file, text) in sources() {
-        let Some(module) = file
-            .strip_prefix(dir)
-            .and_then(|name| name.split(['.', '/']).next())
-        else {
-            continue;
-        };
-        let text: String = text
-            .lines()
-            .filter(|line| !line.trim_start().starts_with("//"))
-            .collect();
-        let used = text
-            .split("crate::")
-            .skip(1)
-            .flat_map(|path| match path.strip_prefix('{') {
-                Some(list) => list
-                    .split('}')
-                    .next()
-                    .unwrap()
-                    .split(',')
-                    .map(str::trim)
-                    .collect(),
-                None => vec![
-                    path.split(|c: char| !c.is_alphanumeric() && c != '_')
-                        .next()
-                        .unwrap(),
-                ],
-            });
-        imports
-            .entry(module.to_owned())
-            .or_default()
-            .extend(used.filter(|used| *used != module).map(str::to_owned));
-    }
-    assert!(imports[known.0].contains(known.1), "{imports:?}");
-    while let Some(leaf) = imports
+/// The modules of a crate that are in a circle, or import one.
+fn unordered_modules(name: &str) -> Vec<String> {
+    let mut imports = module_imports(name);
+    while let Some((leaf, _)) = imports
         .iter()
         .find(|(_, used)| !used.iter().any(|it| imports.contains_key(it)))
     {
-        let leaf = leaf.0.clone();
+        let leaf = leaf.clone();
         imports.remove(&leaf);
     }
-    assert_eq!(imports, BTreeMap::new());
+    imports.into_keys().collect()
+}
+
+/// For each top-level module of a crate, the others that it uses outside its tests.
+fn module_imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let dir = format!("src/{name}");
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+
+    for (file, text) in rust_files(&dir) {
+        if file.contains("/tests.rs") || file.contains("/tests/") {
+            continue;
+        }
+        let module = first_name(&file[dir.len() + 1..]);
+        let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let code: String = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"))
+            .collect();
+
+        let paths = code
+            .split("crate::")
+            .skip(1)
+            .flat_map(|path| match path.strip_prefix('{') {
+                Some(list) => list.split('}').next().unwrap().split(',').collect(),
+                None => vec![path],
+            });
+        let used = paths.map(first_name).filter(|used| *used != module);
+        imports
+            .entry(module.to_owned())
+            .or_default()
+            .extend(used.map(str::to_owned));
+    }
+    imports
+}
+
+fn first_name(path: &str) -> &str {
+    let mut names = path
+        .trim_start()
+        .split(|c: char| !c.is_alphanumeric() && c != '_');
+    names.next().unwrap()
 }
 
 #[test]
