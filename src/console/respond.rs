@@ -204,13 +204,17 @@ impl Responder {
 
             let mut request = Request::from_parts(parts.clone(), ().into());
             request.extensions_mut().insert(caller.clone());
-            let response = next.clone().run(request).await;
-
-            let refusal = response.extensions().get();
-            if refusal.is_none_or(|Refused(problem)| problem.code != stale::CONFLICT) {
-                return Ok(response);
-            }
+            let mut response = next.clone().run(request).await;
             is_partly_saved |= caller.has_changed_base();
+
+            match response.extensions_mut().get_mut() {
+                Some(Refused(problem)) if problem.code == stale::CONFLICT => continue,
+                Some(Refused(problem)) if is_partly_saved => {
+                    *problem = stale::partly_refused(problem)
+                }
+                Some(Refused(_)) | None => {}
+            }
+            return Ok(response);
         }
 
         Err(if is_partly_saved {

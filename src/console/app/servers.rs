@@ -1,9 +1,8 @@
 //! The forms for the servers that the app calls. A path may hold a secret, so neither it nor the
 //! secret is shown, and an empty field keeps its value.
 
-use crate::form::Form;
+use crate::form::{Form, stale};
 use ringfort_apps::servers::Address;
-use ringfort_base::codec;
 use ringfort_node::Node;
 use ringfort_proto::app::Server;
 use ringfort_proto::secret::Secret;
@@ -16,9 +15,8 @@ pub struct ServerForm {
     /// Empty if the URL has a path.
     pub url: String,
     pub has_path: bool,
-    /// Stands in for a URL that is not shown, so that a save detects a newer one. It is keyed, so
-    /// the path cannot be guessed from it.
-    pub url_digest: String,
+    /// See [`stale::digest_of_secrets`].
+    pub hidden_digest: String,
     pub header: String,
 }
 
@@ -27,11 +25,11 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
+            let secret = server.secret.as_ref().map_or("", Secret::reveal);
+            form.hidden_digest =
+                stale::digest_of_secrets(&node.control.state(), &[&server.url, secret]);
             if !form.has_path {
                 form.url = server.url;
-            } else if let Some(identity) = &node.control.state().cluster_identity {
-                let parts = [b"server form".as_slice(), server.url.as_bytes()];
-                form.url_digest = codec::hex(&identity.context_secret().reveal().mac_16(&parts));
             }
             form.header = server.header;
         }

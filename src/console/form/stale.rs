@@ -12,8 +12,9 @@ use axum::http::StatusCode;
 use crate::form::Form;
 use crate::form::controls::{ControlKind, PageForm};
 use crate::html::Document;
-use ringfort_base::checksum;
+use ringfort_base::{checksum, codec, message};
 use ringfort_http::problem::Problem;
+use ringfort_proto::control::State;
 
 /// The hidden field with the digests of the values that the form showed.
 pub const SHOWN_FIELD: &str = "_shown";
@@ -44,7 +45,7 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         .iter()
         .any(|control| control.name == name && control.kind.is_visible());
     let mut detail = if !is_visible {
-        "somebody changed this after you opened the form; nothing was saved; save again to replace their change".into()
+        "somebody changed this after you opened the form; nothing was saved; check what this page shows now before you save again".into()
     } else if is_untouched(submitted, name) {
         "somebody changed this field after you opened the form; nothing was saved; the form now has their change and \
          yours, so check it and save again"
@@ -92,6 +93,33 @@ pub fn partly_saved(conflict: Problem) -> Problem {
         detail: detail.to_owned(),
         ..conflict
     }
+}
+
+/// The refusal of a form's later command for any other reason.
+pub fn partly_refused(refusal: &Problem) -> Problem {
+    let detail = format!(
+        "{}; the rest of your changes was saved",
+        message::without_outcome(&refusal.detail)
+    );
+    Problem {
+        detail,
+        ..refusal.clone()
+    }
+}
+
+/// Stands in a form for secrets that it does not show, so that a save detects newer ones. It is
+/// keyed, so they cannot be guessed from it.
+pub fn digest_of_secrets(state: &State, secrets: &[&str]) -> String {
+    let Some(identity) = &state.cluster_identity else {
+        return String::new();
+    };
+    let text = secrets.join("\0");
+    codec::hex(
+        &identity
+            .context_secret()
+            .reveal()
+            .mac_16(&[b"form secrets", text.as_bytes()]),
+    )
 }
 
 /// Whether a field came back as it was shown.

@@ -1,6 +1,8 @@
 //! The forms for the settings of the cluster: one for each group, with a button that tests it on
 //! every machine.
 
+use std::sync::Arc;
+
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
@@ -17,6 +19,7 @@ use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, VALUE_BYTES_MAX};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::cluster::queries::Unanswered;
@@ -41,6 +44,7 @@ pub struct SettingsForms {
     machines: usize,
     may_change: bool,
     outcome: SaveResult,
+    state: Arc<control::State>,
 }
 
 /// The success message or the test results of a submitted form.
@@ -85,7 +89,13 @@ impl SettingsForms {
             machines: node.membership.list().len(),
             may_change: visit.caller.may(Need::Admin),
             outcome,
+            state: node.control.state(),
         }
+    }
+
+    fn digest_of_secret(&self, setting: &SettingView) -> String {
+        let stored = self.state.sections.settings.get(&*setting.key);
+        stale::digest_of_secrets(&self.state, &[stored.map_or("", Secret::reveal)])
     }
 
     fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {

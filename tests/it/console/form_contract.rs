@@ -391,6 +391,25 @@ async fn an_edit_over_a_newer_url_that_is_not_shown_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_over_a_newer_secret_is_refused() {
+    let fixture = Fixture::start().await;
+
+    for (url, field) in [
+        ("/application", "secret"),
+        ("/settings/mail", "mail_password"),
+    ] {
+        let opened = button(url, &fixture.admin.page(url).await, "Save");
+        let theirs = fixture
+            .admin
+            .submit(&opened.clone().with(field, "theirs"))
+            .await;
+        let mine = fixture.admin.submit(&opened.with(field, "mine")).await;
+
+        assert_eq!((theirs.status, mine.status), (303, 412), "{url}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simultaneous_requests_for_two_options_of_a_bucket_set_both() {
     let fixture = Fixture::start().await;
     let path = "/v1/buckets/odd";
