@@ -413,11 +413,9 @@ impl Timeline {
         } else {
             Vec::new()
         };
-        let all = with_recent(lines, recent);
-        let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
         DiagnosisResponse::Timeline(
-            all.into_iter()
-                .skip(skip)
+            newest_page(lines, recent)
+                .into_iter()
                 .map(|line| Blob(line.into()))
                 .collect(),
         )
@@ -607,15 +605,18 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     .to_record(start, seq)
 }
 
-/// Appends the lines from memory that are not among the lines from disk.
-fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    let known: BTreeSet<&[u8]> = lines.iter().map(Vec::as_slice).collect();
-    let new: Vec<Vec<u8>> = recent
+/// The newest page of the lines from disk and from memory, which overlap. Either may reach further
+/// back than the other.
+fn newest_page(stored: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    let stamped = |line: Vec<u8>| (logs::read_mark(&line).map(|mark| mark.stamp), line);
+    let by_stamp = BTreeSet::from_iter(stored.into_iter().chain(recent).map(stamped));
+
+    let older = by_stamp.len().saturating_sub(TIMELINE_PAGE_MAX);
+    by_stamp
         .into_iter()
-        .filter(|line| !known.contains(line.as_slice()))
-        .collect();
-    lines.extend(new);
-    lines
+        .skip(older)
+        .map(|(_, line)| line)
+        .collect()
 }
 
 /// Parses the entries of `node`. Skips invalid lines and those of other nodes.

@@ -187,23 +187,23 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
 /// A line as the console and `ringfort logs` show it, so that a part which was copied from there
 /// matches.
 fn display_text(record: &Record) -> String {
-    let fields_except = |hidden: &[&str]| -> String {
-        let shown = record
-            .fields
-            .iter()
-            .filter(|(name, _)| !hidden.contains(&name.as_str()));
-        shown
-            .map(|(name, value)| format!(" {name}={value}"))
-            .collect()
-    };
+    let field = |(name, value)| format!(" {name}={value}");
 
     let Record {
         message, target, ..
     } = record;
-    let fields = fields_except(&[]);
+    let fields = String::from_iter(record.fields.iter().map(field));
     let spans = record.spans.join(" › ");
     let console = match (record.fields.get("by"), record.fields.get("what")) {
-        (Some(by), Some(what)) => format!("{by}: {what}{}", fields_except(&["by", "what"])),
+        // The console shows only these fields of an audit line.
+        (Some(by), Some(what)) => {
+            let from = record
+                .fields
+                .get_key_value("from")
+                .map(field)
+                .unwrap_or_default();
+            format!("{by}: {what}{from}")
+        }
         _ => format!("{message} {spans} ·{fields}"),
     };
     format!("{message} {spans}{fields} {target}\n{console} {target}")

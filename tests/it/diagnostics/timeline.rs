@@ -351,3 +351,22 @@ async fn the_list_outlives_the_node_and_tells_how_each_life_ended() {
         "{crash:#?}"
     );
 }
+
+#[tokio::test]
+async fn the_newest_entry_is_shown_after_more_than_a_page_of_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let owner = node.owner();
+    for days in 1..=600 {
+        let options = json!({ "ttl": format!("{days}d") }).to_string();
+        call(&owner, "PUT", "/v1/buckets/busy", &[], options).await;
+    }
+
+    call(&owner, "PUT", "/v1/buckets/newest", &[], "{}").await;
+
+    eventually("the newest entry", async || {
+        let reply = call(&owner, "GET", "/v1/timeline?limit=10", &[], "").await;
+        reply.text().contains("`newest`").then_some(())
+    })
+    .await;
+}
