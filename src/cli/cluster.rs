@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
-use crate::table::{print_fields, print_pairs, text};
+use crate::table::{print_fields, print_pairs};
 use crate::{output, prompt};
 use ringfort_api::cluster::{
     CreateInviteRequest, DrainRequest, FindMembersRequest, FindMembersResponse, Members,
@@ -21,7 +21,7 @@ use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::members::{MemberView, state_for_display};
 use ringfort_cluster::plan::{MemberChange, Removal};
-use ringfort_cluster::ring::{HandoffView, HealthCounts, PauseView, Phases, RingView};
+use ringfort_cluster::ring::{HealthCounts, PauseView, Phases, RingView};
 use ringfort_diagnostics::status::Status;
 use ringfort_proto::control::members::MemberState;
 
@@ -310,7 +310,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
             "buckets that may read older values",
             describe_health(ring.weak),
         ),
-        ("copying", describe_handoff(ring.handoff.clone())),
+        ("copying", describe_handoff(&ring)),
     ]);
 
     if let Some(PauseView { until, reason, .. }) = &ring.pause {
@@ -419,23 +419,13 @@ fn describe_health(counts: Option<HealthCounts>) -> String {
     )
 }
 
-fn describe_handoff(
-    HandoffView {
-        node,
-        partitions,
-        bytes,
-        eta_s,
-    }: HandoffView,
-) -> String {
-    if partitions == 0 {
-        return format!("machine {node} has all its data");
+fn describe_handoff(ring: &RingView) -> String {
+    let node = ring.handoff.node;
+    match ring.arriving_at(node) {
+        0 if ring.handoff.partitions == 0 => format!("machine {node} has all its data"),
+        0 => format!("machine {node} compares its data with the others"),
+        left => format!("machine {node} waits for {left} partitions"),
     }
-
-    let left = text(eta_s.map(|eta| format!(", about {eta} s left")));
-    format!(
-        "machine {node} has {partitions} partitions to copy or compare{left}; it has received {} MiB since its start",
-        bytes >> 20
-    )
 }
 
 pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {

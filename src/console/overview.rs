@@ -315,6 +315,9 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
         (true, _) => format!("{per_key} copies of everything, on different machines"),
         (false, _) if node.handoff.pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
+        (false, None) if node.membership.list().iter().all(members::is_running) => {
+            "Being copied".to_owned()
+        }
         (false, None) => "The rest are on machines that are down or still comparing".to_owned(),
     };
 

@@ -7,16 +7,30 @@ use super::{ListView, RingView, is_among};
 use ringfort_base::id::NodeId;
 
 impl RingView {
-    /// The number of partitions of which a node still has to receive a copy.
+    /// The number of partitions of which a node still has to receive data.
     pub fn arriving_at(&self, node: NodeId) -> usize {
+        if self.missing_copies() == 0 {
+            let transfer = self.transfers.iter().find(|transfer| transfer.to == node);
+            return transfer.map_or(0, |transfer| transfer.partitions);
+        }
+
         let partitions = self.partitions.iter();
         partitions
             .filter(|it| is_arriving(&it.now, it.next.as_ref(), node))
             .count()
     }
 
-    /// The number of partitions of which any owner still has to receive a copy.
+    /// The number of partitions of which any owner still has to receive data.
     pub fn moving_partitions(&self) -> usize {
+        match self.missing_copies() {
+            0 => self.phases.both + self.phases.read_next,
+            missing => missing,
+        }
+    }
+
+    /// The number of partitions that one of the first three owners lacks. Data moves without that
+    /// too if a bucket has another `n`, and then only the transitions show it.
+    fn missing_copies(&self) -> usize {
         let partitions = self.partitions.iter();
         partitions
             .filter(|it| awaits_copy(&it.now, it.next.as_ref()))
