@@ -217,6 +217,10 @@ impl Deployments {
         options: ApplyOptions,
     ) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
+        // The steps carry whole definitions, so they must not undo a change that arrives during the
+        // staging.
+        self.control.group.catch_up().await?;
+        let author = caller.based_on(self.control.state());
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options
             .revision
@@ -252,7 +256,7 @@ impl Deployments {
 
         let commands = steps.into_iter().map(|step| step.command).chain([activate]);
         for (index, command) in commands.enumerate() {
-            match Box::pin(self.execute_command(caller, command)).await {
+            match Box::pin(self.execute_command(&author, command)).await {
                 Ok(note) => plan.notes.extend(note),
                 Err(error) if index == 0 => return Err(error),
                 Err(error) => return Err(NodeError::DeploymentStopped(Box::new(error))),

@@ -190,15 +190,17 @@ impl Devices {
             private(id)
         );
         self.control.require_level(caller, Level::FOUR).await?;
-        require_all_responses(&self.last_seen.forget(fleet, id).await?)?;
+        let unanswered = self.last_seen.forget(fleet, id).await?;
 
+        // The device may be off the list even if a machine has failed.
         self.control
             .record_audit(
                 caller,
                 AuditAction::DeleteData.on(ResourceKind::Fleet, fleet),
                 text,
             )
-            .await
+            .await?;
+        require_all_responses(&unanswered)
     }
 
     async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {

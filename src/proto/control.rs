@@ -59,7 +59,7 @@ pub mod members;
 mod migrate;
 pub mod orphans;
 pub mod part;
-mod precondition;
+pub mod precondition;
 pub mod recovery;
 mod registers;
 pub mod replace;

@@ -41,6 +41,9 @@ pub struct Control {
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
     catch_ups: CatchUps,
+    /// Held while a bucket is created or changed. Concurrent changes would refuse each other, and
+    /// each would be logged and repeated.
+    bucket_changes: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started: Instant,
     /// The boot time until which the last contact with the control group counts as recent. See
@@ -62,6 +65,7 @@ impl Control {
             view,
             index_changes: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
+            bucket_changes: tokio::sync::Mutex::default(),
             peer_status,
             started: time::mono(),
             contact_until_ms: AtomicU64::new(0),

@@ -256,6 +256,17 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Whether a conditional change was refused because another one came first.
+    pub fn is_concurrent_change(&self) -> bool {
+        matches!(
+            self,
+            Self::Control(Refused::Rejected {
+                reason: ringfort_proto::refusal::Reason::VersionChanged,
+                ..
+            })
+        )
+    }
+
     /// The error text for support bundles, without anything that could quote a request. `None` if
     /// no part is known to be safe.
     #[expect(

@@ -307,6 +307,7 @@ impl Imports {
             survey,
             permit,
         } = surveyed;
+        let creator = caller.based_on(self.control.state());
         let created = match self.control.view_with_bucket(name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
@@ -324,11 +325,15 @@ impl Imports {
                     create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
-            Err(_missing) => {
-                self.control
-                    .put_bucket(caller, name, survey.bucket_options())
-                    .await?
-            }
+            Err(_missing) => match self
+                .control
+                .put_bucket(&creator, name, survey.bucket_options())
+                .await
+            {
+                // Somebody else has just created it, and their definition stays.
+                Err(error) if error.is_concurrent_change() => false,
+                result => result?,
+            },
         };
 
         self.control.view().check_takes_values(name)?;

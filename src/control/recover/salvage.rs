@@ -24,6 +24,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
+use ringfort_proto::control::precondition::LossyReplay;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
@@ -275,6 +276,7 @@ impl DamagedDirectory {
             adopted,
             unknown_buckets: None,
             lost: Vec::new(),
+            replay: LossyReplay::default(),
         };
 
         // Apply the readable entries, and record each gap between them as a loss.
@@ -369,6 +371,7 @@ struct SingleNodeRepair {
     unknown_buckets: Option<Range<u32>>,
     /// A description of each loss.
     lost: Vec<String>,
+    replay: LossyReplay,
 }
 
 impl SingleNodeRepair {
@@ -422,6 +425,8 @@ impl SingleNodeRepair {
 
     /// Applies a readable entry. After a gap, a command that fails or issues a number is dropped.
     fn apply(&mut self, entry: &LogEntry) {
+        self.replay.record(&self.current.state);
+
         let command = match &entry.content {
             EntryContent::Command(command) if self.unknown_buckets.is_some() => command,
             EntryContent::Command(_) | EntryContent::Blank | EntryContent::Members(_) => {
@@ -440,9 +445,8 @@ impl SingleNodeRepair {
         };
 
         let change = format!("the change that {}", command.describe_at(old));
-        // A condition may refer to a lost change, and would then drop every later edit too.
-        let unconditional = Command::clone(command).unconditional();
-        if let Err(refused) = raised.and_then(|()| new.apply(unconditional)) {
+        let resolved = self.replay.resolve(Command::clone(command));
+        if let Err(refused) = raised.and_then(|()| new.apply(resolved)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
             let is_by_operator =

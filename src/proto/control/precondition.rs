@@ -4,6 +4,8 @@
 //! Every node must compute the same digest, whatever its release. A digest therefore covers only
 //! stored forms, and what it covers for a command never changes.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use serde::Serialize;
 
 use super::fleets::FleetCommand;
@@ -12,6 +14,7 @@ use super::{Command, State};
 use crate::app::AppCommand;
 use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
+use crate::documents::DocumentCommand;
 use crate::refusal::{Reason, Refused};
 use crate::sources::state::SourceCommand;
 use crate::tasks::state::TaskCommand;
@@ -31,9 +34,15 @@ impl Command {
         }
     }
 
-    /// This command without its condition, for a state that lacks earlier changes.
-    #[must_use]
-    pub fn unconditional(mut self) -> Self {
+    /// The digest that this command expects, and the command that depends on it.
+    fn condition(&self) -> Option<(u64, &Self)> {
+        if let Self::IfUnchanged { digest, command } = self {
+            return Some((*digest, command));
+        }
+        self.inner()?.condition()
+    }
+
+    fn unconditional(mut self) -> Self {
         if let Self::Audited { command, .. } = &mut self {
             **command = Self::clone(command).unconditional();
         }
@@ -42,6 +51,47 @@ impl Command {
             *command
         } else {
             self
+        }
+    }
+}
+
+/// Racing commands are close to each other in the log, so this many states reveal a race.
+const REPLAY_STATES_MAX: usize = 256;
+
+/// Decides conditions while a log with lost entries is replayed. A condition then fails for one of
+/// two reasons: its command has lost a race and was refused, or it builds on a lost change and was
+/// accepted.
+#[derive(Default)]
+pub struct LossyReplay {
+    /// The states before the latest entries, the oldest first.
+    states: VecDeque<State>,
+    /// The digests of lost values, each of which one command has replaced.
+    replaced: BTreeSet<u64>,
+}
+
+impl LossyReplay {
+    /// Call this before every entry, also before those that precede the first lost one.
+    pub fn record(&mut self, state: &State) {
+        if self.states.len() == REPLAY_STATES_MAX {
+            self.states.pop_front();
+        }
+        self.states.push_back(state.clone());
+    }
+
+    /// Removes a command's condition if it is the first to build on a lost value.
+    pub fn resolve(&mut self, command: Command) -> Command {
+        let Some((digest, inner)) = command.condition() else {
+            return command;
+        };
+
+        let is_known = self
+            .states
+            .iter()
+            .any(|state| state.digest_of_replaced(inner) == Some(digest));
+        if !is_known && self.replaced.insert(digest) {
+            command.unconditional()
+        } else {
+            command
         }
     }
 }
@@ -107,6 +157,13 @@ impl State {
             Command::App(AppCommand::SetServer { name, .. }) => {
                 digest(&sections.app.servers.get(name))
             }
+            Command::Document(DocumentCommand::Put { name, .. }) => digest(
+                &sections
+                    .documents
+                    .all
+                    .get(name)
+                    .map(|document| document.last_number()),
+            ),
             // Settings depend on each other, as a relay and its password do.
             Command::Set(_) => digest(&sections.settings),
             _ => return None,
@@ -122,9 +179,9 @@ fn digest(value: &impl Serialize) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use super::LossyReplay;
     use crate::access::audit::record::AuditRecord;
     use crate::access::audit::{Attribution, Via};
-    use crate::applied::Applied;
     use crate::control::{Command, State};
     use crate::level::Level;
     use crate::refusal::{Reason, Refused};
@@ -163,22 +220,33 @@ mod tests {
     }
 
     #[test]
-    fn an_edit_applies_without_its_condition_after_an_earlier_one_was_lost() {
-        let mut base = state();
-        base.apply(set("a", "lost")).unwrap();
-        let by = Attribution {
-            name: "ops".into(),
-            via: Via::Local,
-            from: None,
-            at_ms: 1,
+    fn a_replay_applies_the_first_edit_of_a_lost_value_and_no_refused_one() {
+        let mut lost = state();
+        lost.apply(set("a", "lost")).unwrap();
+        let mut state = state();
+        let mut replay = LossyReplay::default();
+        let mut edit = |state: &mut State, base: &State, value| {
+            let by = Attribution {
+                name: "ops".into(),
+                via: Via::Local,
+                from: None,
+                at_ms: 1,
+            };
+            let command = set("a", value).if_unchanged_since(base).with_audit(
+                by,
+                "edits".into(),
+                AuditRecord::default(),
+            );
+            replay.record(state);
+            state.apply(replay.resolve(command)).is_ok()
         };
-        let edit = set("a", "2").if_unchanged_since(&base).with_audit(
-            by,
-            "edits".into(),
-            AuditRecord::default(),
-        );
 
-        assert_eq!(state().apply(edit.unconditional()), Ok(Applied::Changed));
+        assert!(edit(&mut state, &lost, "first"));
+        assert!(!edit(&mut state, &lost, "its rival"));
+
+        let base = state.clone();
+        assert!(edit(&mut state, &base, "second"));
+        assert!(!edit(&mut state, &base, "its rival"));
     }
 
     #[test]

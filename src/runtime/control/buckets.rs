@@ -9,7 +9,6 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
-use ringfort_proto::refusal::Reason;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::restore_marker;
 
@@ -65,19 +64,21 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
+        // Without a leader, every request fails here and none waits for the lock.
+        self.group.catch_up().await?;
+        let _guard = self.bucket_changes.lock().await;
+
         // Unset options must keep the newest definition's values, so the command is conditional on
         // the definition that was read. The loop repeats only after another change has succeeded.
         loop {
-            self.group.catch_up().await?;
             // A caller that has its own base handles a conflict itself.
             let rebased = caller.base.is_none().then(|| caller.based_on(self.state()));
 
             let author = rebased.as_ref().unwrap_or(caller);
             match self.try_put_bucket(author, name, options.clone()).await {
-                Err(NodeError::Control(Refused::Rejected {
-                    reason: Reason::VersionChanged,
-                    ..
-                })) if rebased.is_some() => {}
+                Err(error) if error.is_concurrent_change() && rebased.is_some() => {
+                    self.group.catch_up().await?
+                }
                 result => return result,
             }
         }
