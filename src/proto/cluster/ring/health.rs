@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::cluster::ring::layout::{Assignment, Layout};
+use crate::cluster::ring::layout::{Assignment, Layout, List};
 use crate::cluster::ring::numbers::{BucketNumbers, distinct};
-use crate::cluster::ring::survives::{Part, counted};
+use crate::cluster::ring::survives::{Part, quorums};
 use ringfort_base::id::{NodeId, PartitionId};
 
 /// The health of a partition. The variants are ordered from best to worst.
@@ -57,19 +57,21 @@ fn of_partition(
     live: &BTreeSet<NodeId>,
     numbers: BucketNumbers,
 ) -> Health {
-    let of_list = |list| {
-        let (owners, need) = counted(list, Part::of(assignment, list), live, numbers);
-        if owners.len() < need {
-            Health::Lost
-        } else if owners.len() < list.rule(numbers).owners.len() {
-            Health::Below
-        } else {
-            Health::Whole
-        }
+    let of_list = |list: &List| {
+        let copies = list.rule(numbers).owners.len();
+        quorums(list, Part::of(assignment, list), live, numbers).map(move |(owners, need)| {
+            if owners.len() < need {
+                Health::Lost
+            } else if owners.len() < copies {
+                Health::Below
+            } else {
+                Health::Whole
+            }
+        })
     };
     assignment
         .lists()
-        .map(of_list)
+        .flat_map(of_list)
         .max()
         .unwrap_or(Health::Whole)
 }

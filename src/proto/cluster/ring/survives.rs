@@ -45,7 +45,7 @@ pub struct Cause {
     pub bucket: usize,
     /// In a transition there are two lists.
     pub list: Part,
-    /// Owners in that list that are up, and synced if reads use the list.
+    /// Owners in that list that are up, and synced if the read quorum is the limit.
     pub owners: usize,
     pub need: usize,
 }
@@ -109,24 +109,29 @@ fn least_of_bucket(
     let of_partition = |(partition, assignment): (PartitionId, &Assignment)| {
         let of_list = |list: &List| {
             let part = Part::of(assignment, list);
-            let (owners, need) = counted(list, part, live, numbers);
-            let cause = Cause {
-                partition,
-                bucket,
-                list: part,
-                owners: owners.len(),
-                need,
+            let of_quorum = move |(owners, need): (Owners, usize)| {
+                let cause = Cause {
+                    partition,
+                    bucket,
+                    list: part,
+                    owners: owners.len(),
+                    need,
+                };
+                let zones = zones_left(layout, &owners, need);
+                Margins {
+                    machines: Margin {
+                        left: owners.len().checked_sub(need),
+                        cause,
+                    },
+                    zones: Margin { left: zones, cause },
+                }
             };
-            let zones = zones_left(layout, &owners, need);
-            Margins {
-                machines: Margin {
-                    left: owners.len().checked_sub(need),
-                    cause,
-                },
-                zones: Margin { left: zones, cause },
-            }
+            quorums(list, part, live, numbers).map(of_quorum)
         };
-        assignment.lists().map(of_list).reduce(Margins::min_margins)
+        assignment
+            .lists()
+            .flat_map(of_list)
+            .reduce(Margins::min_margins)
     };
 
     layout
@@ -135,21 +140,23 @@ fn least_of_bucket(
         .reduce(Margins::min_margins)
 }
 
-/// The owners that count, and how many are needed.
-pub(super) fn counted(
+/// For each quorum that requests form in `list`, the owners that count and how many are needed.
+/// An owner acknowledges writes at once, but answers reads only when it is synced.
+pub(super) fn quorums(
     list: &List,
     part: Part,
     live: &BTreeSet<NodeId>,
     numbers: BucketNumbers,
-) -> (Owners, usize) {
+) -> impl Iterator<Item = (Owners, usize)> + use<> {
     let rule = list.rule(numbers);
-    let counts =
-        |node: &NodeId| live.contains(node) && (part == Part::Written || list.is_synced(*node));
-    let owners = rule.owners.iter().copied().filter(counts).collect();
-    match part {
-        Part::Read => (owners, rule.read.max(rule.write)),
-        Part::Written => (owners, rule.write),
-    }
+    let up = || rule.owners.iter().copied().filter(|id| live.contains(id));
+
+    let write = (up().collect(), rule.write);
+    let read = match part {
+        Part::Read => Some((up().filter(|id| list.is_synced(*id)).collect(), rule.read)),
+        Part::Written => None,
+    };
+    read.into_iter().chain([write])
 }
 
 /// Assumes that the largest zones fail first. A node with an unknown zone counts as its own zone.

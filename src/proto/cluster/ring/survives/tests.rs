@@ -107,6 +107,18 @@ fn the_dead_and_those_who_are_not_synced_do_not_count() {
 }
 
 #[test]
+fn an_owner_that_is_not_synced_counts_for_the_write_quorum() {
+    let mut three = layout(&[1, 2, 3]);
+    three.assignments.at_mut(PartitionId(9)).now.synced = nodes(&[1, 2]);
+
+    let all_write = strict(&three, &ALL, &[numbers(3, 2, 3)]);
+    let all_read = strict(&three, &ALL, &[numbers(3, 3, 2)]);
+
+    assert_eq!(left(all_write), (Some(0), Some(0)));
+    assert_eq!(left(all_read), (None, None));
+}
+
+#[test]
 fn both_lists_of_a_transition_count_and_the_cause_has_a_name() {
     let mut six = layout(&[1, 2, 3]);
     let buckets = [numbers(2, 2, 1), numbers(3, 2, 2), numbers(3, 2, 2)];
