@@ -255,13 +255,14 @@
     if (event.detail > 1 && event.target.closest("button")?.form) event.preventDefault();
   });
 
-  // Two separate clicks, or a click and Enter, would do the same to an edit. The page is replaced once it is answered.
+  // Two separate clicks, or a click and Enter, would do the same. The page is replaced once it is answered.
   const RESUBMIT_AFTER_MS = 2000;
   const submittedAt = new WeakMap();
   document.addEventListener("submit", (event) => {
-    if (!("edit" in event.target.dataset)) return;
-    if (event.timeStamp < (submittedAt.get(event.target) ?? -Infinity) + RESUBMIT_AFTER_MS) event.preventDefault();
-    else submittedAt.set(event.target, event.timeStamp);
+    const { target: form, submitter, timeStamp } = event;
+    if (event.defaultPrevented || (submitter?.formMethod || form.getAttribute("method")) !== "post") return;
+    if (timeStamp < (submittedAt.get(form) ?? -Infinity) + RESUBMIT_AFTER_MS) event.preventDefault();
+    else submittedAt.set(form, timeStamp);
   });
 
   // A browser shows next to nothing while it sends a large file.
