@@ -92,6 +92,9 @@ pub struct MemberView {
     /// Whether the node owns nothing until a third machine joins. `reason` then explains that.
     #[serde(skip)]
     pub waits: bool,
+    /// Whether the node is `down` only because it was admitted a moment ago.
+    #[serde(skip)]
+    pub is_arriving: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -333,6 +336,7 @@ impl Membership {
                 stored: report.disk.stored,
             }),
             waits,
+            is_arriving: state == "down" && self.cluster.arriving().contains(&id),
         }
     }
 

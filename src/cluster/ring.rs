@@ -241,7 +241,8 @@ impl Ring {
         let view = self.control.view();
         let layout: &Layout = &view.state.layout;
 
-        let health = health_of(layout, &self.cluster.live(), &view.state.user_numbers());
+        let live = self.cluster.live_or_arriving();
+        let health = health_of(layout, &live, &view.state.user_numbers());
         let partition_view =
             |((id, assignment), health): ((PartitionId, &Assignment), &PartitionHealth)| {
                 let next = assignment.next.as_ref().map(|next| list_view(&next.list));
@@ -323,7 +324,7 @@ impl Ring {
     /// the rate.
     fn transfers(&self, view: &View) -> Vec<TransferView> {
         let numbers = view.state.user_numbers();
-        let live = self.cluster.live();
+        let live = self.cluster.live_or_arriving();
 
         let mut transfers = Vec::new();
         for (&id, member) in view.state.members.iter() {

@@ -105,11 +105,12 @@ impl Ring {
     /// that applies.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> OperatorStep {
         let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
+        let arriving = self.cluster.arriving();
         let down: Vec<_> = state
             .members
             .iter()
             .filter(is_member)
-            .filter(|(id, _)| !live.contains(id))
+            .filter(|(id, _)| !live.contains(id) && !arriving.contains(id))
             .collect();
         if let [(id, member)] = *down {
             let text = format!(

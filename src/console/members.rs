@@ -221,6 +221,7 @@ pub struct MemberRow {
 /// Returns the indicator for a machine's membership state.
 pub fn state(member: &MemberView) -> Light {
     let (kind, icon, word) = match (member.state.as_str(), member.part) {
+        _ if member.is_arriving => ("", "clock", "joining"),
         ("up", MemberState::Leaving) => ("warn", "clock", "leaving"),
         ("up", MemberState::Joining) if member.waits => ("", "clock", "waiting"),
         ("up", MemberState::Joining) => ("", "clock", "joining"),
@@ -254,6 +255,7 @@ pub fn link(member: &MemberView) -> Light {
 /// Returns the indicator for whether a machine serves devices.
 pub fn serving(member: &MemberView) -> Light {
     let (kind, icon, word) = match member.serving.as_str() {
+        _ if member.is_arriving => ("", "clock", "starting"),
         // The last report of a machine that is down no longer applies.
         _ if !is_running(member) => ("bad", "bad", "not serving"),
         "yes" if member.loopback_only => ("", "lock", "local access only"),
@@ -311,7 +313,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     let explanation = explanation(&member);
     let drain = drain(&member);
 
-    let is_down = !is_running(&member);
+    let is_down = !is_running(&member) && !member.is_arriving;
     let figures = if is_down { None } else { member.figures };
     let is_disk_low = figures.as_ref().is_some_and(is_low);
     let is_healthy = |light: Light| matches!(light.kind, "ok" | "");

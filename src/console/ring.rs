@@ -166,7 +166,8 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .node
         .map(NodeId)
         .filter(|id| names.contains_key(id));
-    let styles = draw::styles(&ring, &node.cluster.live());
+    let live = node.cluster.live_or_arriving();
+    let styles = draw::styles(&ring, &live);
     let drawing = draw::draw(&ring, &styles, &names, selected_node);
 
     let count = |health| {
@@ -216,8 +217,7 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
         .into();
 
     RingPageView {
-        selected: selected
-            .map(|partition| describe_partition(partition, replicas, &names, &node.cluster.live())),
+        selected: selected.map(|partition| describe_partition(partition, replicas, &names, &live)),
         node: selected_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
         more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,

@@ -67,6 +67,7 @@ fn member(id: u64) -> MemberView {
             stored: 12_345_678_901,
         }),
         waits: false,
+        is_arriving: false,
     }
 }
 
@@ -110,6 +111,25 @@ fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
     }
     .render()
     .unwrap()
+}
+
+#[test]
+fn a_machine_that_was_just_admitted_is_not_called_down() {
+    let sentence = |is_arriving| {
+        let unheard = MemberView {
+            name: "n2".to_owned(),
+            state: "down".to_owned(),
+            serving: "no".to_owned(),
+            link: "unknown".to_owned(),
+            is_arriving,
+            ..member(2)
+        };
+        let rows = [member(1), unheard].map(|member| row(NodeId(1), member));
+        view_of_rows(rows.into(), &filter_of("/")).sentence
+    };
+
+    assert_eq!(sentence(false), "n2 is down.");
+    assert_eq!(sentence(true), "All 2 machines are up.");
 }
 
 /// Returns the URL of the page's `prev` or `next` link.

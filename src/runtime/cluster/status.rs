@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use crate::cluster::Cluster;
 use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
-use ringfort_base::time::WallTime;
+use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_observe::alarm::{Alarm, Subject};
 use ringfort_proto::alarm_code::{Code, CodeSet};
 use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews, News};
@@ -77,6 +78,30 @@ impl Cluster {
             .map(|(node, _)| *node)
             .chain([self.who.node])
             .collect()
+    }
+
+    /// The members that were just admitted and whose first message has not arrived. The failure
+    /// detector counts them as down, but an operator has nothing to do about them.
+    pub fn arriving(&self) -> BTreeSet<NodeId> {
+        let state = self.control.state();
+        let peers = self.peer_status();
+        let now_ms = SteadyTime::now().as_millis();
+        let admitted_after_ms = (WallTime::now() - SILENCE_SUSPECT_AFTER).as_millis();
+
+        let is_awaited = |id: &NodeId| {
+            *id != self.who.node && peers.get(id).is_none_or(|peer| peer.is_awaited(now_ms))
+        };
+        state
+            .members
+            .iter()
+            .filter(|(id, member)| member.admitted_ms > admitted_after_ms && is_awaited(id))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// The nodes that are not shown as down. Requests and plans use [`Self::live`].
+    pub fn live_or_arriving(&self) -> BTreeSet<NodeId> {
+        &self.live() | &self.arriving()
     }
 
     /// The members that are up and not drained.
