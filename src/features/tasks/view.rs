@@ -48,9 +48,17 @@ impl TaskService {
     }
 
     pub async fn view(&self, name: &str, may_operate: bool) -> Result<TaskView, NodeError> {
+        let mut task = self.find_task(name).await?;
+
+        // This node's copy of a task with `on: each` follows a change a moment later. An edit that
+        // is based on its definition would undo that change.
+        if let Some(shared) = self.shared.tasks().all.get(name) {
+            task.definition = shared.definition.clone();
+        }
+
         Ok(TaskView::new(
             name,
-            &self.find_task(name).await?,
+            &task,
             self.cluster.time_ms(),
             may_operate,
         ))
