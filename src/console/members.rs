@@ -246,7 +246,7 @@ pub fn past_state(state: &str) -> &str {
 pub fn link(member: &MemberView) -> Light {
     let (kind, icon, word) = match member.link.as_str() {
         "good" => ("ok", "ok", "connected"),
-        "broken" => ("bad", "bad", "not connected"),
+        "broken" if !member.is_arriving => ("bad", "bad", "not connected"),
         _ => ("", "clock", "connecting"),
     };
     Light { kind, icon, word }

@@ -120,7 +120,7 @@ fn a_machine_that_was_just_admitted_is_not_called_down() {
             name: "n2".to_owned(),
             state: "down".to_owned(),
             serving: "no".to_owned(),
-            link: "unknown".to_owned(),
+            link: "broken".to_owned(),
             is_arriving,
             ..member(2)
         };
