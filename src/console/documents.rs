@@ -459,10 +459,30 @@ async fn describe_route(node: &Node, path: &str) -> Result<String, NodeError> {
     ))
 }
 
+/// The version on which a form's change is based. The version in force is a valid basis beside a
+/// staged one, but not if that was staged after the form was shown: it would override a change
+/// whose author has never seen it. The basis is then 0, which the control state refuses.
+fn basis(node: &Node, name: &str, seen: u64) -> u64 {
+    let state = node.control.state();
+    let now_ms = node.cluster.time_ms();
+
+    let is_staged_since = state
+        .sections
+        .documents
+        .named(name)
+        .is_ok_and(|document| document.staged(now_ms).any(|version| version.number > seen));
+    if is_staged_since { 0 } else { seen }
+}
+
 /// `POST /documents/{name}` and `POST /routes`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name_of(&uri)?;
-    let based_on = form.text("based_on").parse().ok();
+    let visit = visit.conditional(&node).await;
+    let based_on = form
+        .text("based_on")
+        .parse()
+        .ok()
+        .map(|seen| basis(&node, &name, seen));
 
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;

@@ -212,7 +212,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.for_creation(&node).await;
+    let visit = visit.conditional(&node).await;
     let name = form.text("name").trim();
     if node.fleets.view(name).await.is_ok() {
         return Err(form::name_is_taken("fleet", name).into());

@@ -155,9 +155,9 @@ impl Visit {
         }
     }
 
-    /// Binds the caller to the current control state before a handler creates something. The
-    /// creation then fails if somebody else takes the name after the handler has found it free.
-    pub async fn for_creation(self, node: &Node) -> Self {
+    /// Binds the caller to the current control state. A change then fails if somebody else changes
+    /// the same thing, or takes the same name, after the handler has checked it.
+    pub async fn conditional(self, node: &Node) -> Self {
         node.control.catch_up_if_possible().await;
         Self {
             caller: self.caller.based_on(node.control.state()),

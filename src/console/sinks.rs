@@ -283,7 +283,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.for_creation(&node).await;
+    let visit = visit.conditional(&node).await;
     let name = form.text("name").trim();
     check_name(name).map_err(|refused| Problem::from(refused).in_field("name"))?;
     if node.sinks.view(name, false).await.is_ok() {

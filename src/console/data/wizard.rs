@@ -143,7 +143,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.for_creation(&node).await;
+    let visit = visit.conditional(&node).await;
     let answers = Answers::of(&form);
     let Definition {
         kind,

@@ -73,7 +73,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let visit = visit.for_creation(&node).await;
+    let visit = visit.conditional(&node).await;
     let name = form.text("name");
     if node.access.users().iter().any(|user| user.name == name) {
         return Err(form::name_is_taken("user", name).into());

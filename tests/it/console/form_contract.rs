@@ -359,6 +359,21 @@ async fn of_two_simultaneous_edits_one_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_is_refused_if_a_version_was_staged_since_the_form_was_shown() {
+    let fixture = Fixture::start().await;
+    let url = "/documents/flat";
+    let opened = button(url, &fixture.admin.page(url).await, "Save version");
+    let staging = opened.clone().with("text", "1").with("from", "2099-02-01");
+    assert_eq!(fixture.admin.submit(&staging).await.status, 303);
+
+    let refused = fixture.admin.submit(&opened.with("text", "2")).await;
+    assert_eq!(refused.status, 412);
+
+    let again = button(url, refused.text(), "Save version");
+    assert_eq!(fixture.admin.submit(&again).await.status, 303);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_that_is_submitted_twice_is_no_conflict() {
     let fixture = Fixture::start().await;
     let url = "/sinks/erp";
