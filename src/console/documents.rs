@@ -477,6 +477,12 @@ fn basis(node: &Node, name: &str, seen: u64) -> u64 {
 /// `POST /documents/{name}` and `POST /routes`.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = name_of(&uri)?;
+
+    // A rule's form is bound to the state in which it was checked already.
+    if name == routes::NAME && !form.text("rule").is_empty() {
+        return Box::pin(change_rule(&node, &visit, &form)).await;
+    }
+
     let visit = visit.conditional(&node).await;
     let based_on = form
         .text("based_on")
@@ -505,10 +511,6 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
             )
             .await?;
         return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
-    }
-
-    if name == routes::NAME && !form.text("rule").is_empty() {
-        return Box::pin(change_rule(&node, &visit, &form)).await;
     }
 
     let mut editor = Editor::of(&form, &name);
