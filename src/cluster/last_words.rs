@@ -254,9 +254,9 @@ impl PeerExits {
 
 /// Describes the reason, with the time of the node's last gossip if that is known.
 fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
-    let words = reason.describe();
+    let description = reason.describe();
     let Some(at) = last_gossip else {
-        return words.to_owned();
+        return description.to_owned();
     };
 
     match reason {
@@ -266,10 +266,12 @@ fn describe_down(reason: Reason, last_gossip: Option<&str>) -> String {
         | Reason::Stops
         | Reason::Stopped
         | Reason::Unsupported => {
-            format!("{words}; the last news of it came at {at}")
+            format!("{description}; the last news of it came at {at}")
         }
         Reason::Answers | Reason::OneProbe | Reason::NoAnswer | Reason::NoContact => {
-            format!("vanished without a word: it {words}, and the last news of it came at {at}")
+            format!(
+                "vanished without a word: it {description}, and the last news of it came at {at}"
+            )
         }
     }
 }

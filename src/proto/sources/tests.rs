@@ -247,9 +247,9 @@ fn the_secret_stays_with_its_origin() {
         );
         assert_eq!(source(&state).secret.is_some(), is_kept, "{fields}");
     }
-    let words = put("s", json!({ "secret": "word" })).describe();
-    assert!(!words.contains("word"), "{words}");
-    assert!(!words.contains("k=1"), "{words}");
+    let description = put("s", json!({ "secret": "word" })).describe();
+    assert!(!description.contains("word"), "{description}");
+    assert!(!description.contains("k=1"), "{description}");
 }
 
 #[test]

@@ -576,24 +576,25 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     assert_refusals_reveal_no_names(node).await;
 
     let state = node.control.state();
-    let told: Vec<&str> = state
+    let audited: Vec<&str> = state
         .sections
         .session_audit
         .entries()
         .map(|entry| entry.what.as_str())
         .collect();
     assert!(
-        told.iter()
+        audited
+            .iter()
             .any(|what| what.starts_with("1 failed to sign in as ")),
-        "{told:?}"
+        "{audited:?}"
     );
-    assert!(told.contains(&"signs in with a password"));
-    assert!(told.len() < 20, "{told:?}");
+    assert!(audited.contains(&"signs in with a password"));
+    assert!(audited.len() < 20, "{audited:?}");
     assert!(
-        !told
+        !audited
             .iter()
             .any(|what| what.contains("user1") || what.contains("wrong")),
-        "{told:?}"
+        "{audited:?}"
     );
     assert_eq!(state.audit.verify(), Ok(()));
     close(opened).await;

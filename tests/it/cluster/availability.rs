@@ -105,7 +105,7 @@ impl Devices {
 }
 
 /// A refusal, as far as it arrives: its node may be killed meanwhile.
-async fn told_by(mut answer: NodeResponse) -> String {
+async fn describe_response(mut answer: NodeResponse) -> String {
     let mut text = format!("{} ", answer.head.status.as_u16());
     while let Ok(Ok(Some(piece))) = tokio::time::timeout(OP_TIMEOUT, answer.read_chunk()).await {
         text += &String::from_utf8_lossy(&piece);
@@ -146,7 +146,7 @@ async fn write_on(
                 Ok(Ok(answer)) if answer.head.status == 200 => break,
                 Ok(Ok(answer)) => {
                     told.unknown += usize::from(answer.head.status == 504);
-                    told_by(answer).await
+                    describe_response(answer).await
                 }
                 Ok(Err(failure)) => failure.message,
                 Err(elapsed) => elapsed.to_string(),
