@@ -268,6 +268,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         removed_tokens,
         fleets,
         fleet_volumes,
+        fleet_generations,
         app,
         sink_authorizations,
         trust,
@@ -311,7 +312,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         ),
         (
             Id::Fleets,
-            bytes_if_used(fleets) + bytes_if_used(fleet_volumes),
+            bytes_if_used(fleets) + bytes_if_used(fleet_volumes) + bytes_if_used(fleet_generations),
         ),
         (
             Id::Site,

@@ -24,6 +24,7 @@ use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::alarm_code::Code;
+use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::{
     DeviceSearch, DevicesRequest, DiagnosisQuery, DiagnosisResponse,
 };
@@ -76,6 +77,19 @@ pub struct DeviceCounts {
 /// The last contacts, by id and then by fleet.
 pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
 
+/// Names a fleet in the table and in its files. A node that has missed a fleet's removal must not
+/// take that fleet's contacts for those of a new one with the same name.
+fn fleet_key(state: &State, name: &str) -> String {
+    match state.fleet_generation(name) {
+        0 => name.to_owned(),
+        generation => format!("{name}#{generation}"),
+    }
+}
+
+fn fleet_name(key: &str) -> &str {
+    key.split_once('#').map_or(key, |(name, _)| name)
+}
+
 impl LastSeen {
     pub fn new(runtime: &Runtime, path: PathBuf) -> Self {
         let removals = Removals::open(path.with_extension("removed"));
@@ -86,7 +100,7 @@ impl LastSeen {
             stopping: runtime.stopping.clone(),
             path,
             // The next save makes the removals permanent, and so lets their devices return.
-            has_changed: (removals.len() > 0).into(),
+            has_changed: removals.needs_save().into(),
             removals: Mutex::new(removals),
             table: Mutex::default(),
             failed_saves: 0.into(),
@@ -103,9 +117,10 @@ impl LastSeen {
             refusal,
             idle_days: 0,
         };
+        let fleet = fleet_key(&self.control.state(), &device.fleet);
         self.table
             .lock()
-            .insert(&device.fleet, &device.id, contact, contact.at_s);
+            .insert(&fleet, &device.id, contact, contact.at_s);
         self.has_changed.store(true, Ordering::Relaxed);
     }
 
@@ -224,6 +239,7 @@ impl LastSeen {
     async fn forget_locally(self: &Arc<Self>, fleet: String, id: String) -> Result<(), NodeError> {
         let this = Arc::clone(self);
         let doing = "removing a device";
+        let fleet = fleet_key(&self.control.state(), &fleet);
 
         worker::block(doing, move || {
             let mut removals = this.removals.lock();
@@ -260,7 +276,7 @@ impl LastSeen {
         }
     }
 
-    /// The existing fleets, or only the named one.
+    /// The [keys](fleet_key) of the existing fleets, or only of the named one.
     fn fleets(&self, only: Option<&str>) -> Vec<String> {
         let state = self.control.state();
         state
@@ -268,8 +284,12 @@ impl LastSeen {
             .fleets
             .keys()
             .filter(|name| only.is_none_or(|only| only == *name))
-            .cloned()
+            .map(|name| fleet_key(&state, name))
             .collect()
+    }
+
+    fn is_removed(&self, key: &str) -> bool {
+        self.fleets(Some(fleet_name(key))) != [key]
     }
 
     async fn find_locally(
@@ -314,7 +334,7 @@ impl LastSeen {
             found.extend(ids.iter().filter_map(|id| {
                 table
                     .get(&fleet, id)
-                    .map(|it| (id.clone(), fleet.clone(), it))
+                    .map(|it| (id.clone(), fleet_name(&fleet).to_owned(), it))
             }));
         }
         found
@@ -374,10 +394,7 @@ impl LastSeen {
         loop {
             let before = self.fleets(None);
             let _never_closed = control_changes.changed().await;
-            if before
-                .iter()
-                .any(|fleet| self.fleets(Some(fleet)).is_empty())
-            {
+            if before.iter().any(|fleet| self.is_removed(fleet)) {
                 return;
             }
         }
@@ -385,9 +402,7 @@ impl LastSeen {
 
     fn has_removed_fleet(&self) -> bool {
         let fleets = self.table.lock().fleets();
-        fleets
-            .iter()
-            .any(|fleet| self.fleets(Some(fleet)).is_empty())
+        fleets.iter().any(|fleet| self.is_removed(fleet))
     }
 
     async fn run_blocking(
@@ -481,7 +496,7 @@ impl LastSeen {
     ) -> io::Result<()> {
         let fleets = self.table.lock().fleets();
         for fleet in fleets {
-            if self.fleets(Some(&fleet)).is_empty() {
+            if self.is_removed(&fleet) {
                 let _freed_after_unlock = self.table.lock().remove_fleet(&fleet);
                 continue;
             }

@@ -30,6 +30,15 @@ pub struct Fleet {
     pub blocked: Shared<BTreeSet<String>>,
 }
 
+/// Distinguishes a fleet from removed ones of the same name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FleetGenerations {
+    /// The number of fleets that were removed.
+    pub removals: u64,
+    /// What `removals` was when each fleet was created, unless it was 0.
+    by_name: BTreeMap<String, u64>,
+}
+
 /// Stored in the control journal: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FleetCommand {
@@ -189,6 +198,12 @@ impl State {
         Ok(Applied::Changed)
     }
 
+    /// A number that differs from that of each removed fleet of this name.
+    pub fn fleet_generation(&self, name: &str) -> u64 {
+        let generations = &self.sections.fleet_generations;
+        generations.by_name.get(name).copied().unwrap_or(0)
+    }
+
     pub fn blocked_devices(&self) -> usize {
         self.sections
             .fleets
@@ -204,6 +219,10 @@ impl State {
                 self.fleet(&name)?;
                 self.sections.fleets.remove(&name);
                 self.sections.fleet_volumes.remove(&name);
+                if self.has_rule(Rule::CountsFleetRemovals) {
+                    self.sections.fleet_generations.removals += 1;
+                    self.sections.fleet_generations.by_name.remove(&name);
+                }
                 Ok(Applied::Removed)
             }
             FleetCommand::Block { name, ids } => self.set_blocked(&name, ids, true),
@@ -253,6 +272,13 @@ impl State {
             }
             None => (Shared::default(), Applied::Made),
         };
+
+        let generations = &mut self.sections.fleet_generations;
+        if applied == Applied::Made && generations.removals > 0 {
+            let generation = generations.removals;
+            generations.by_name.insert(name.clone(), generation);
+        }
+
         self.sections.fleets.insert(
             name,
             Fleet {
@@ -405,6 +431,30 @@ mod tests {
             state.apply(put("g", &[1], &["b", "b/{id}"])),
             Ok(Applied::Made)
         );
+    }
+
+    #[test]
+    fn a_fleet_that_is_created_again_has_another_generation_and_its_golden_bytes() {
+        let create_again = |state: &mut State| {
+            let name = "f".to_owned();
+            state
+                .apply(Command::Fleet(FleetCommand::Remove { name }))
+                .unwrap();
+            state.apply(put("f", &[1], &["b/{id}/"])).unwrap();
+            state.fleet_generation("f")
+        };
+
+        // The previous release could not read the section.
+        let mut state = with_fleet();
+        assert_eq!(create_again(&mut state), 0);
+
+        state.sections.format = Level::FOUR.format();
+        assert_eq!(create_again(&mut state), 1);
+        assert_eq!(create_again(&mut state), 2);
+
+        let bytes = postcard::to_vec(&state).unwrap();
+        assert!(codec::hex(&bytes).ends_with("20050201016602"));
+        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub(super) enum Rule {
     TypesRecoveryRecords,
     KeepsSinksOfOpenBuckets,
     RecordsRollbacks,
+    CountsFleetRemovals,
 }
 
 impl State {
@@ -40,6 +41,7 @@ impl State {
             Rule::TypesRecoveryRecords | Rule::KeepsSinksOfOpenBuckets | Rule::RecordsRollbacks => {
                 Level::OLDEST
             }
+            Rule::CountsFleetRemovals => Level::FOUR,
         };
         self.level() >= first_level
     }

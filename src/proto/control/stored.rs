@@ -15,7 +15,7 @@ use std::fmt;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::fleets::Fleets;
+use super::fleets::{FleetGenerations, Fleets};
 use super::schemas::Schemas;
 use super::settings::Settings;
 use crate::access::audit::Log;
@@ -79,6 +79,7 @@ const SESSION_AUDIT: u32 = 29;
 /// The section for the [`TableOptions`] of sources.
 const SOURCE_TABLES: u32 = 30;
 const ROLLED_BACK_PACKAGE: u32 = 31;
+const FLEET_GENERATIONS: u32 = 32;
 
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -126,6 +127,7 @@ pub struct Sections {
     /// The package that was applied last, if it has been rolled back or removed since. Its set-up
     /// is still in place.
     pub rolled_back_package: Option<PackageId>,
+    pub fleet_generations: Shared<FleetGenerations>,
 }
 
 impl Sections {
@@ -160,6 +162,7 @@ impl Sections {
             history,
             session_audit,
             rolled_back_package,
+            fleet_generations,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let tables: BTreeMap<_, _> = sources
@@ -220,6 +223,8 @@ impl Sections {
             }),
             (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&tables))),
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
+            (fleet_generations.removals > 0)
+                .then(|| (FLEET_GENERATIONS, postcard::to_vec(fleet_generations))),
         ];
         all.into_iter()
             .flatten()
@@ -261,6 +266,7 @@ impl Sections {
                 HISTORY => sections.history = decode_exact(bytes)?,
                 SITE_CLOCK => sections.site.clock_offset_ms = decode_exact(bytes)?,
                 ROLLED_BACK_PACKAGE => sections.rolled_back_package = Some(decode_exact(bytes)?),
+                FLEET_GENERATIONS => sections.fleet_generations = decode_exact(bytes)?,
                 SESSION_AUDIT => {
                     let records;
                     (sections.session_audit, records) = decode_exact(bytes)?;

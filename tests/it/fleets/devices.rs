@@ -361,6 +361,30 @@ async fn a_removal_survives_a_crash_and_a_returned_device_a_restart() {
     assert_eq!(first_list(&node).await.len(), 2);
 }
 
+#[tokio::test]
+async fn a_machine_that_missed_the_removal_of_a_fleet_lists_none_of_its_devices() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), 3).await;
+    let factory = factory();
+    set_up(&nodes[0], definition(&factory)).await;
+    write(&device(&nodes[2], &factory, "old").await, "old").await;
+    nodes[2].stop();
+
+    let owner = nodes[0].owner();
+    for (method, body) in [("DELETE", Value::Null), ("PUT", definition(&factory))] {
+        eventually("a leader", async || {
+            let reply = ask(&owner, method, "fleets/meters", body.clone()).await;
+            (reply.status < 300).then_some(())
+        })
+        .await;
+    }
+    nodes[2] = members::start(dir.path(), "n3", None).await;
+    get(&nodes[2].owner(), "settings/may_call").await;
+    write(&device(&nodes[2], &factory, "new").await, "new").await;
+
+    assert_eq!(first_list(&nodes[2]).await, ["new active"]);
+}
+
 /// The list once the node has loaded its contacts.
 async fn first_list(node: &Node) -> Vec<String> {
     eventually("the contacts", async || {

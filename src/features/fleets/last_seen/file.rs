@@ -15,7 +15,7 @@ const CONTEXT: &[u8] = b"devices";
 /// with the longest ids.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A fleet's name, and some of its device ids with their contacts.
+/// A fleet's key, and some of its device ids with their contacts.
 pub(super) type ContactPage = (String, Vec<(String, Contact)>);
 
 pub(super) fn write_page(file: &mut impl Write, page: &ContactPage) -> io::Result<()> {

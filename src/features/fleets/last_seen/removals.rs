@@ -15,6 +15,7 @@ pub(super) struct Removals {
     path: PathBuf,
     /// The fleet and id of each removed device, the oldest first.
     devices: Vec<(String, String)>,
+    is_damaged: bool,
 }
 
 impl Removals {
@@ -25,11 +26,22 @@ impl Removals {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         };
+
+        let is_damaged = devices.is_err();
         let devices = devices.unwrap_or_else(|error| {
             tracing::warn!(%error, "recently removed devices may be listed again");
             Vec::new()
         });
-        Self { path, devices }
+        Self {
+            path,
+            devices,
+            is_damaged,
+        }
+    }
+
+    /// Whether a save of the table would rewrite this file.
+    pub(super) fn needs_save(&self) -> bool {
+        self.is_damaged || !self.devices.is_empty()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -50,7 +62,7 @@ impl Removals {
 
     /// Drops the oldest removals, once a saved table includes their effect.
     pub(super) fn drop_oldest(&mut self, count: usize) -> io::Result<()> {
-        if count == 0 {
+        if count == 0 && !self.is_damaged {
             return Ok(());
         }
         self.store(self.devices.iter().skip(count).cloned().collect())
@@ -59,6 +71,7 @@ impl Removals {
     fn store(&mut self, devices: Vec<(String, String)>) -> io::Result<()> {
         data_dir::write_whole(&self.path, &codec::seal(VERSION, CONTEXT, &devices))?;
         self.devices = devices;
+        self.is_damaged = false;
         Ok(())
     }
 }
@@ -83,5 +96,18 @@ mod tests {
             "0101066d6574657273036d2d32d2b1036d"
         );
         assert_eq!(Removals::open(path).ids_in("meters"), ["m-2"].into());
+    }
+
+    #[test]
+    fn a_damaged_file_is_replaced_by_the_next_save() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("removed");
+        std::fs::write(&path, "damage").unwrap();
+        let mut removals = Removals::open(path.clone());
+        assert!(removals.needs_save());
+
+        removals.drop_oldest(0).unwrap();
+
+        assert!(!Removals::open(path).needs_save());
     }
 }
