@@ -211,6 +211,10 @@ pub struct MemberRow {
     waits: Option<String>,
     /// Whether the machine is down or stopped, so that its last report is outdated.
     is_down: bool,
+    /// Whether the machine was just admitted, and has not been heard from yet.
+    is_arriving: bool,
+    /// Whether the machine is up, and hands over its data.
+    is_leaving: bool,
     since: String,
     explanation: String,
     drain: Option<DrainView>,
@@ -321,6 +325,8 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     MemberRow {
         id: member.id.0,
         is_local: member.id == local_id,
+        is_arriving: member.is_arriving,
+        is_leaving: !is_down && member.part == MemberState::Leaving,
         zone: member.zone,
         needs_attention: is_disk_low
             || !is_healthy(state)
@@ -405,18 +411,19 @@ fn summarize(all: &[MemberRow]) -> (&'static str, String) {
             format!("The disks of {troubled} machines are nearly full."),
         ),
         (1, 0) => ("ok", "This is the only machine, and it is up.".to_owned()),
+        (_, 0) if let Some(row) = all.iter().find(|row| row.is_arriving) => {
+            ("ok", format!("{} is joining.", row.name))
+        }
         (_, 0) => ("ok", format!("All {machines} machines are up.")),
-        (_, 1) => {
-            let row = all.iter().find(|row| row.needs_attention);
-            let (name, is_down) = row.map_or(("", false), |row| (row.name.as_str(), row.is_down));
-            (
-                "warn",
-                if is_down {
-                    format!("{name} is down.")
-                } else {
-                    format!("{name} needs attention.")
-                },
-            )
+        (_, 1) if let Some(row) = all.iter().find(|row| row.needs_attention) => {
+            let state = if row.is_down {
+                "is down"
+            } else if row.is_leaving {
+                "is leaving"
+            } else {
+                "needs attention"
+            };
+            ("warn", format!("{} {state}.", row.name))
         }
         (_, troubled) => (
             "warn",

@@ -129,7 +129,7 @@ fn a_machine_that_was_just_admitted_is_not_called_down() {
     };
 
     assert_eq!(sentence(false), "n2 is down.");
-    assert_eq!(sentence(true), "All 2 machines are up.");
+    assert_eq!(sentence(true), "n2 is joining.");
 }
 
 /// Returns the URL of the page's `prev` or `next` link.

@@ -27,8 +27,8 @@ pub enum Refused {
     Stale,
     /// A partition already reads from its next owners, and that transition must end first.
     #[error(
-        "partition {0} is about to finish an earlier change of its owners; nothing was changed; try again when \
-         `ringfort ring` says that nothing moves"
+        "an earlier change of the machines, or of a bucket's n, r or w, is not finished in partition {0}; nothing \
+         was changed; try again when `ringfort ring` says that nothing moves"
     )]
     Busy(PartitionId),
     #[error(
