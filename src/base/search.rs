@@ -40,6 +40,11 @@ fn fold(text: &str) -> String {
             _ if letter.is_whitespace() && folded.ends_with(' ') => {}
             _ if letter.is_whitespace() => folded.push(' '),
             _ if letter.is_ascii() => folded.push(letter.to_ascii_lowercase()),
+            // Unicode does not decompose a letter with a stroke.
+            'Ł' | 'ł' => folded.push('l'),
+            'Ø' | 'ø' => folded.push('o'),
+            'Đ' | 'đ' => folded.push('d'),
+            'Ħ' | 'ħ' => folded.push('h'),
             // Converting to upper case first folds ß to ss and ς to σ.
             _ => folded.extend(letter.to_uppercase().flat_map(char::to_lowercase)),
         }
@@ -57,6 +62,8 @@ mod tests {
             ("sigsegv ", "killed by SIGSEGV"),
             ("Lefevre", "Rue Lefèvre"),
             ("Lefe\u{300}vre", "LEFÈVRE"),
+            ("lodz", "Łódź"),
+            ("soren", "SØREN"),
             ("strasse", "Hauptstraße"),
             ("machine n2 is", "machine `n2`\n is down"),
             ("Machine n3 started.", "machine `n3` started"),
