@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
+use crate::definitions::Definition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -31,6 +32,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::control::access::check_groups;
+use ringfort_proto::control::resource::Resource;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -64,8 +66,10 @@ pub(crate) fn routes() -> Routes {
                 describe::create_or_update::<PutUserRequest, PutUserResponse>(
                     json!({ "password": "correct horse battery", "scopes": ["admin"] }),
                 )
+                .conditional()
             }),
-            Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user).described(describe::removal),
+            Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user)
+                .described(|| describe::removal().conditional()),
             Route::post(
                 "/v1/users/me/password",
                 Need::SignedIn,
@@ -313,8 +317,8 @@ pub async fn put_user(
     request: Request,
 ) -> Result<(StatusCode, Json<PutUserResponse>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = USER_PARAM.extract(&parts.uri)?;
-    let document: PutUserRequest = body::document(&node, &parts.headers, body).await?;
+    let (node, name) = (&node, &USER_PARAM.extract(&parts.uri)?);
+    let document: PutUserRequest = body::document(node, &parts.headers, body).await?;
 
     let scopes = document.scopes.map(normalize_scopes).transpose()?;
     let groups = document.groups.map(std::collections::BTreeSet::from_iter);
@@ -322,32 +326,41 @@ pub async fn put_user(
         check_groups(groups).map_err(NodeError::from)?;
     }
 
-    let is_new = match (document.password.map(Redacted::new), scopes) {
-        (Some(password), Some(scopes)) => {
-            node.access
-                .put_user(&caller, &name, password, scopes)
-                .await?
-        }
-        (None, Some(scopes)) => node.access.set_scopes(&caller, &name, scopes).await?,
-        (Some(password), None) => {
-            node.access.set_password(&caller, &name, password).await?;
-            false
-        }
-        (None, None) if groups.is_some() => false,
-        (None, None) => {
-            let detail = "name a password, scopes or groups; nothing was changed";
-            return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
+    let password = document.password.map(Redacted::new);
+    if password.is_none() && scopes.is_none() && groups.is_none() {
+        let detail = "name a password, scopes or groups; nothing was changed";
+        return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
+    }
+
+    let change = |author| {
+        let (password, scopes) = (password.clone(), scopes.clone());
+        async move {
+            let access = &node.access;
+            match (password, scopes) {
+                (Some(password), Some(scopes)) => {
+                    access.put_user(&author, name, password, scopes).await
+                }
+                (None, Some(scopes)) => access.set_scopes(&author, name, scopes).await,
+                (Some(password), None) => access
+                    .set_password(&author, name, password)
+                    .await
+                    .map(|()| false),
+                (None, None) => Ok(false),
+            }
         }
     };
+    let is_new = Definition::new(node, Resource::User, name)
+        .write(&caller, &parts.headers, change)
+        .await?;
     if let Some(groups) = groups {
-        node.access.set_groups(&caller, &name, groups).await?;
+        node.access.set_groups(&caller, name, groups).await?;
     }
 
     let scopes = node
         .control
         .state()
         .users
-        .get(&name)
+        .get(name)
         .map(|user| user.scopes.clone())
         .unwrap_or_default();
     let status = if is_new {
@@ -355,6 +368,7 @@ pub async fn put_user(
     } else {
         StatusCode::OK
     };
+    let name = name.clone();
     Ok((status, Json(PutUserResponse { name, scopes })))
 }
 
@@ -362,9 +376,13 @@ pub async fn remove_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.access
-        .remove_user(&caller, &USER_PARAM.extract(&uri)?)
+    let (node, name) = (&node, &USER_PARAM.extract(&uri)?);
+    Definition::new(node, Resource::User, name)
+        .write(&caller, &headers, |author| async move {
+            node.access.remove_user(&author, name).await
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

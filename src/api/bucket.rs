@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
+use crate::definitions::Definition;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Describe, Routes};
@@ -23,6 +25,7 @@ use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
+use ringfort_proto::control::resource::Resource;
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
@@ -68,6 +71,7 @@ pub(crate) fn routes() -> Routes {
                     json!({ "kind": "lww", "n": 3, "ttl": "30d" }),
                 )
                 .optional_body()
+                .conditional()
             }),
             Route::delete(
                 "/v1/buckets/{name}",
@@ -75,7 +79,7 @@ pub(crate) fn routes() -> Routes {
                 "Remove a bucket with all its data",
                 remove,
             )
-            .described(describe::removal),
+            .described(|| describe::removal().conditional()),
         ],
         in_path: vec![parameter::path(
             "name",
@@ -185,10 +189,15 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
     Json(Buckets { buckets: views })
 }
 
-pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<BucketView>, Problem> {
+pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let name = BUCKET_PARAM.extract(&uri)?;
-    let bucket = node.control.find_bucket(&name).await?;
-    Ok(Json(bucket_view(&node, &name, &bucket)))
+    let view = || async {
+        let bucket = node.control.find_bucket(&name).await?;
+        Ok(bucket_view(&node, &name, &bucket))
+    };
+    Definition::new(&node, Resource::Bucket, &name)
+        .read(view)
+        .await
 }
 
 pub async fn create_or_update(
@@ -197,18 +206,24 @@ pub async fn create_or_update(
     request: Request,
 ) -> Result<(StatusCode, Json<BucketView>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = BUCKET_PARAM.extract(&parts.uri)?;
-    let options = parse_options(body::document(&node, &parts.headers, body).await?)?;
+    let (node, name) = (&node, &BUCKET_PARAM.extract(&parts.uri)?);
+    let options = &parse_options(body::document(node, &parts.headers, body).await?)?;
 
-    let is_new = node.control.put_bucket(&caller, &name, options).await?;
-    let bucket = node.control.find_bucket(&name).await?;
+    let is_new = Definition::new(node, Resource::Bucket, name)
+        .write(&caller, &parts.headers, |author| async move {
+            node.control
+                .put_bucket(&author, name, options.clone())
+                .await
+        })
+        .await?;
+    let bucket = node.control.find_bucket(name).await?;
 
     let status = if is_new {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    Ok((status, Json(bucket_view(&node, &name, &bucket))))
+    Ok((status, Json(bucket_view(node, name, &bucket))))
 }
 
 /// Parses and validates a bucket definition without a node, for the fuzzer.
@@ -274,10 +289,15 @@ pub async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let app_buckets = node.deployments.declared_buckets().await?;
-    node.keys
-        .remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &app_buckets)
+    let (node, name) = (&node, &BUCKET_PARAM.extract(&uri)?);
+    let app_buckets = &node.deployments.declared_buckets().await?;
+
+    Definition::new(node, Resource::Bucket, name)
+        .write(&caller, &headers, |author| async move {
+            node.keys.remove_bucket(&author, name, app_buckets).await
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -4,11 +4,13 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::definitions::Definition;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
@@ -22,6 +24,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
+use ringfort_proto::control::resource::Resource;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::Unanswered;
 
@@ -62,9 +65,10 @@ pub(crate) fn routes() -> Routes {
                     describe::create_or_update::<Document, FleetView>(
                         json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
                     )
+                    .conditional()
                 }),
             Route::delete(FLEET_PATH, Need::Admin, "Remove a fleet, keeping its data", remove)
-                .described(describe::removal),
+                .described(|| describe::removal().conditional()),
             Route::post("/v1/fleets/{name}/block", Need::Admin, "Block devices", block_or_unblock)
                 .described(describe_block),
             Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Unblock devices", block_or_unblock)
@@ -120,8 +124,11 @@ async fn list(State(node): State<Node>) -> Json<Fleets> {
     })
 }
 
-async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<FleetView>, Problem> {
-    Ok(Json(node.fleets.view(&fleet_name(&uri)?).await?))
+async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+    let name = fleet_name(&uri)?;
+    Definition::new(&node, Resource::Fleet, &name)
+        .read(|| node.fleets.view(&name))
+        .await
 }
 
 async fn define(
@@ -131,24 +138,34 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
-    let name = fleet_name(&uri)?;
-    let document: Document = body::document(&node, &headers, body).await?;
-    let is_new = node.fleets.put(&caller, &name, &document).await?;
+    let (node, name) = (&node, &fleet_name(&uri)?);
+    let document: &Document = &body::document(node, &headers, body).await?;
+    let is_new = Definition::new(node, Resource::Fleet, name)
+        .write(&caller, &headers, |author| async move {
+            node.fleets.put(&author, name, document).await
+        })
+        .await?;
 
     let status = if is_new {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    Ok((status, show(State(node), uri).await?))
+    Ok((status, Json(node.fleets.view(name).await?)))
 }
 
 async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.fleets.remove(&caller, &fleet_name(&uri)?).await?;
+    let (node, name) = (&node, &fleet_name(&uri)?);
+    Definition::new(node, Resource::Fleet, name)
+        .write(&caller, &headers, |author| async move {
+            node.fleets.remove(&author, name).await
+        })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -166,7 +183,7 @@ async fn block_or_unblock(
     node.fleets
         .set_blocked(&caller, &name, ids, is_blocked)
         .await?;
-    show(State(node), uri).await
+    Ok(Json(node.fleets.view(&name).await?))
 }
 
 async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {

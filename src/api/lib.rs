@@ -15,6 +15,7 @@ pub mod changes;
 pub mod cluster;
 pub mod config;
 pub mod crashes;
+mod definitions;
 mod describe;
 mod devices;
 mod direct;

@@ -3,11 +3,13 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
+use axum::response::Response;
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::definitions::Definition;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
@@ -19,6 +21,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::resource::Resource;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
@@ -111,11 +114,13 @@ async fn list(State(node): State<Node>) -> Json<SettingsView> {
     Json(node.configuration.view().await)
 }
 
-async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
+async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     node.control.catch_up_if_possible().await;
 
     let key = SETTING_PARAM.extract(&uri)?;
-    Ok(Json(node.configuration.view_of(&key).await?))
+    Definition::new(&node, Resource::Setting, &key)
+        .read(|| node.configuration.view_of(&key))
+        .await
 }
 
 async fn set(
@@ -130,7 +135,7 @@ async fn set(
     let text =
         to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?;
 
-    apply_setting(&node, &caller, &uri, &text).await
+    apply_setting(&node, &caller, &uri, &headers, &text).await
 }
 
 /// Converts a JSON value to the text that the same setting would yield in the configuration file.
@@ -150,8 +155,9 @@ async fn unset(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<Json<SettingChanged>, Problem> {
-    apply_setting(&node, &caller, &uri, "").await
+    apply_setting(&node, &caller, &uri, &headers, "").await
 }
 
 /// Sets the setting that the path names. An empty `value` resets it to its default.
@@ -159,12 +165,18 @@ async fn apply_setting(
     node: &Node,
     caller: &Caller,
     uri: &Uri,
+    headers: &HeaderMap,
     value: &str,
 ) -> Result<Json<SettingChanged>, Problem> {
-    let key = SETTING_PARAM.extract(uri)?;
-    let changed = node.configuration.set(caller, &[(&key, value)]).await?;
+    let key = &SETTING_PARAM.extract(uri)?;
+    let changed = Definition::new(node, Resource::Setting, key)
+        .write(caller, headers, |author| async move {
+            node.configuration.set(&author, &[(key, value)]).await
+        })
+        .await?;
+
     Ok(Json(SettingChanged {
-        setting: node.configuration.view_of(&key).await?,
+        setting: node.configuration.view_of(key).await?,
         dropped_password: changed.dropped_password,
     }))
 }
@@ -197,5 +209,7 @@ fn describe_change() -> OperationSpec {
     let spec = describe_response::<SettingChanged>(
         "The setting now applies on all machines that do not override it",
     );
-    describe::resource_mutation().with_responses(&spec.responses)
+    describe::resource_mutation()
+        .with_responses(&spec.responses)
+        .conditional()
 }

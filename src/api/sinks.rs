@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::definitions::Definition;
 use crate::describe;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
@@ -30,6 +31,8 @@ use ringfort_http::sinks::{check_data, span};
 use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::change_log::sink::Document;
+use ringfort_proto::control::resource::Resource;
 use ringfort_runtime::caller::Caller;
 
 const SINK_PARAM: Param = Param::from_pattern("/v1/sinks/{name}");
@@ -69,14 +72,14 @@ pub(crate) fn routes() -> Routes {
                 "Create or replace a sink; needs `data` too",
                 define,
             )
-            .described(described::define),
+            .described(|| described::define().conditional()),
             Route::delete(
                 "/v1/sinks/{name}",
                 Need::Operate,
                 "Remove a sink; needs `data` too",
                 remove,
             )
-            .described(described::remove),
+            .described(|| described::remove().conditional()),
             Route::post(
                 "/v1/sinks/{name}/pause",
                 Need::Operate,
@@ -290,12 +293,11 @@ async fn show(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<SinkView>, Problem> {
-    Ok(Json(
-        node.sinks
-            .view(&sink_name(&uri)?, may_define(&caller))
-            .await?,
-    ))
+) -> Result<Response, Problem> {
+    let name = sink_name(&uri)?;
+    Definition::new(&node, Resource::Sink, &name)
+        .read(|| node.sinks.view(&name, may_define(&caller)))
+        .await
 }
 
 async fn define(
@@ -305,9 +307,13 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
-    let name = sink_name(&uri)?;
-    let document = body::document(&node, &headers, body).await?;
-    let defined = node.sinks.put(&caller, &name, document).await?;
+    let (node, name) = (&node, &sink_name(&uri)?);
+    let document: &Document = &body::document(node, &headers, body).await?;
+    let defined = Definition::new(node, Resource::Sink, name)
+        .write(&caller, &headers, |author| async move {
+            node.sinks.put(&author, name, document.clone()).await
+        })
+        .await?;
 
     let status = if defined.is_new {
         StatusCode::CREATED
@@ -318,7 +324,7 @@ async fn define(
         status,
         Json(SinkView {
             secret: defined.secret,
-            ..node.sinks.view(&name, true).await?
+            ..node.sinks.view(name, true).await?
         }),
     ))
 }
@@ -327,12 +333,17 @@ async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
-    let name = sink_name(&uri)?;
-    check_data(&node, &caller, &name).await?;
-    node.sinks
-        .act(&caller, &name, SinkAction::Remove { accept_loss })
+    let (node, name) = (&node, &sink_name(&uri)?);
+    check_data(node, &caller, name).await?;
+
+    Definition::new(node, Resource::Sink, name)
+        .write(&caller, &headers, |author| async move {
+            let action = SinkAction::Remove { accept_loss };
+            node.sinks.act(&author, name, action).await
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

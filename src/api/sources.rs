@@ -3,11 +3,13 @@
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::definitions::Definition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -21,6 +23,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::resource::Resource;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 
@@ -59,7 +62,7 @@ pub(crate) fn routes() -> Routes {
                 "Remove a source, keeping its bucket",
                 remove,
             )
-            .described(describe::removal),
+            .described(|| describe::removal().conditional()),
             Route::post(
                 "/v1/sources/{name}/run",
                 Need::Operate,
@@ -127,12 +130,11 @@ async fn show(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<SourceView>, Problem> {
-    Ok(Json(
-        node.sources
-            .view(&source_name(&uri)?, may_define(&caller))
-            .await?,
-    ))
+) -> Result<Response, Problem> {
+    let name = source_name(&uri)?;
+    Definition::new(&node, Resource::Source, &name)
+        .read(|| node.sources.view(&name, may_define(&caller)))
+        .await
 }
 
 async fn define(
@@ -142,25 +144,33 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
-    let name = source_name(&uri)?;
-    let document = body::document(&node, &headers, body).await?;
+    let (node, name) = (&node, &source_name(&uri)?);
+    let document: &Document = &body::document(node, &headers, body).await?;
+    let is_new = Definition::new(node, Resource::Source, name)
+        .write(&caller, &headers, |author| async move {
+            node.sources.put(&author, name, document.clone()).await
+        })
+        .await?;
 
-    let is_new = node.sources.put(&caller, &name, document).await?;
     let status = if is_new {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    Ok((status, Json(node.sources.view(&name, true).await?)))
+    Ok((status, Json(node.sources.view(name, true).await?)))
 }
 
 async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.sources
-        .act(&caller, &source_name(&uri)?, TaskAction::Remove)
+    let (node, name) = (&node, &source_name(&uri)?);
+    Definition::new(node, Resource::Source, name)
+        .write(&caller, &headers, |author| async move {
+            node.sources.act(&author, name, TaskAction::Remove).await
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -202,7 +212,7 @@ fn describe_show() -> OperationSpec {
 fn describe_define() -> OperationSpec {
     let example =
         json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-    describe::create_or_update::<Document, SourceView>(example)
+    describe::create_or_update::<Document, SourceView>(example).conditional()
 }
 
 fn describe_approve() -> OperationSpec {

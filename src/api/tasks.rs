@@ -16,6 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::definitions::Definition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -33,6 +34,7 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::resource::Resource;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, duration_ms};
 use ringfort_proto::tasks::ledger::Outcome;
@@ -95,9 +97,10 @@ pub(crate) fn routes() -> Routes {
                 describe::create_or_update::<Document, TaskView>(
                     json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }),
                 )
+                .conditional()
             }),
             Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove)
-                .described(describe::removal),
+                .described(|| describe::removal().conditional()),
             Route::get(
                 "/v1/tasks/{name}/runs",
                 Need::Observe,
@@ -297,12 +300,11 @@ pub async fn show(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<TaskView>, Problem> {
-    Ok(Json(
-        node.tasks
-            .view(&name_in_path(&uri)?, caller.may(Need::Operate))
-            .await?,
-    ))
+) -> Result<Response, Problem> {
+    let name = name_in_path(&uri)?;
+    Definition::new(&node, Resource::Task, &name)
+        .read(|| node.tasks.view(&name, caller.may(Need::Operate)))
+        .await
 }
 
 pub async fn define(
@@ -312,25 +314,33 @@ pub async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
-    let name = name_in_path(&uri)?;
-    let document: Document = body::document(&node, &headers, body).await?;
+    let (node, name) = (&node, &name_in_path(&uri)?);
+    let document: &Document = &body::document(node, &headers, body).await?;
+    let is_new = Definition::new(node, Resource::Task, name)
+        .write(&caller, &headers, |author| async move {
+            node.tasks.put(&author, name, document).await
+        })
+        .await?;
 
-    let is_new = node.tasks.put(&caller, &name, &document).await?;
     let status = if is_new {
         StatusCode::CREATED
     } else {
         StatusCode::OK
     };
-    Ok((status, Json(node.tasks.view(&name, true).await?)))
+    Ok((status, Json(node.tasks.view(name, true).await?)))
 }
 
 pub async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.tasks
-        .act(&caller, &name_in_path(&uri)?, TaskAction::Remove)
+    let (node, name) = (&node, &name_in_path(&uri)?);
+    Definition::new(node, Resource::Task, name)
+        .write(&caller, &headers, |author| async move {
+            node.tasks.act(&author, name, TaskAction::Remove).await
+        })
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }

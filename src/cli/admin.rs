@@ -6,7 +6,7 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, choice, escape};
+use crate::client::{Client, IF_ABSENT, IF_PRESENT, choice, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
@@ -219,9 +219,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 scopes: choice("--scope", scopes)?,
                 groups: groups.as_deref().map(trimmed_names),
             };
-            client
-                .request_with_body(Method::PUT, &user_path(name), &request)
-                .await?;
+            client.put_if(&user_path(name), IF_ABSENT, &request).await?;
             output::note(format_args!("user {name} is there"));
         }
         UserCommand::Passwd {
@@ -257,7 +255,6 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             groups,
             password_file,
         } => {
-            // The request would create a missing user.
             if find_user(client, name).await?.is_none() {
                 return Err(Failure::not_found("user", name));
             }
@@ -272,7 +269,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 groups: groups.as_deref().map(trimmed_names),
             };
             let response = client
-                .request_with_body(Method::PUT, &user_path(name), &request)
+                .put_if(&user_path(name), IF_PRESENT, &request)
                 .await?;
             output::answer(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));

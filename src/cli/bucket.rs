@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, choice, escape};
+use crate::client::{Client, IF_PRESENT, choice, escape};
 use crate::output::{Done, Failure};
 use crate::table::print_fields;
 use crate::{output, prompt};
@@ -120,14 +120,13 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             ]
         }
         BucketCommand::Set(arguments) => {
-            client.request(Method::GET, &path(&arguments.name)).await?;
+            // For a missing bucket, this request gives the exit status of other commands.
+            let path = path(&arguments.name);
+            client.request(Method::GET, &path).await?;
+
             vec![
                 client
-                    .request_with_body(
-                        Method::PUT,
-                        &path(&arguments.name),
-                        &arguments.to_request()?,
-                    )
+                    .put_if(&path, IF_PRESENT, &arguments.to_request()?)
                     .await?,
             ]
         }

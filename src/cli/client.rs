@@ -4,6 +4,7 @@
 use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, io};
 
 use hyper::body::Bytes;
@@ -18,9 +19,11 @@ use tokio::net::{TcpStream, UnixStream};
 use crate::output::{self, Failure, read};
 use crate::trust;
 use crate::trust::Trust;
+use ringfort_base::backoff::Backoff;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_base::socket_path::SocketPath;
+use ringfort_base::{rng, time};
 use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::{RequestBody, Response, Stream, full_body};
 use ringfort_net::{client, resolve};
@@ -29,6 +32,18 @@ use ringfort_net::{client, resolve};
 const DEFAULT_PORT: u16 = 7480;
 /// Limits a response that is read into memory, such as a list page, a value or a report.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// How long [`Client::update`] competes with other changes of the same definition.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
+const UPDATE_RETRY_FIRST: Duration = Duration::from_millis(20);
+const UPDATE_RETRY_MAX: Duration = Duration::from_secs(1);
+
+const JSON_BODY: (&str, &str) = ("content-type", "application/json");
+const CONDITION_FAILED: &str = "condition_failed";
+/// Keeps a `PUT` from creating what somebody has just removed.
+pub(crate) const IF_PRESENT: (&str, &str) = ("if-match", "*");
+/// Keeps a `PUT` from replacing what somebody has just created.
+pub(crate) const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 
 /// The bytes to escape in a path segment or query value: all but the unreserved characters.
 const ESCAPED_BYTES: &AsciiSet = &NON_ALPHANUMERIC
@@ -344,20 +359,59 @@ impl Client {
         response.json().await
     }
 
+    /// Reads a definition, and replaces it by the result of `change`. If somebody else changes it
+    /// in between, both steps are repeated. Returns the replaced definition and the response.
+    pub(crate) async fn update<T: DeserializeOwned, D: Serialize>(
+        &self,
+        path: &str,
+        change: impl Fn(T) -> Result<D, Failure>,
+    ) -> Result<(T, Value), Failure> {
+        let mut backoff = Backoff::new(UPDATE_RETRY_FIRST, UPDATE_RETRY_MAX);
+        let deadline = time::mono() + UPDATE_TIMEOUT;
+
+        loop {
+            let response = self.send(Method::GET, path, &[], full_body("")).await?;
+            let etag = response.header("etag").map(str::to_owned);
+            let current = response.json().await?;
+
+            // Only a release before 0.6.0 sends no ETag, and it ignores the condition.
+            let condition = ("if-match", etag.as_deref().unwrap_or("*"));
+            match self
+                .put_if(path, condition, &change(read(&current)?)?)
+                .await
+            {
+                Err(failure) if failure.has_code(CONDITION_FAILED) && time::mono() < deadline => {
+                    let random =
+                        rng::nonzero_u64().map_err(|error| Failure::io("randomness", &error))?;
+                    tokio::time::sleep(backoff.wait(random)).await;
+                }
+                result => return Ok((read(&current)?, result?)),
+            }
+        }
+    }
+
+    /// Sends a `PUT` with a conditional header, and reads a JSON response.
+    pub(crate) async fn put_if(
+        &self,
+        path: &str,
+        condition: (&str, &str),
+        document: &impl Serialize,
+    ) -> Result<Value, Failure> {
+        let body = full_body(json!(document).to_string());
+        let response = self
+            .send(Method::PUT, path, &[JSON_BODY, condition], body)
+            .await?;
+        response.json().await
+    }
+
     pub(crate) async fn send_json(
         &self,
         method: Method,
         path: &str,
         document: &impl Serialize,
     ) -> Result<NodeResponse, Failure> {
-        let headers = [("content-type", "application/json")];
-        self.send(
-            method,
-            path,
-            &headers,
-            full_body(json!(document).to_string()),
-        )
-        .await
+        let body = full_body(json!(document).to_string());
+        self.send(method, path, &[JSON_BODY], body).await
     }
 }
 

@@ -297,27 +297,27 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         volume,
     } = arguments;
     let keys = public_keys(key)?;
-    let current: FleetView = client.get(&path(name)).await?;
 
-    let document = Document {
-        keys: given_or(&keys, current.keys),
-        read: if *no_read {
-            Vec::new()
-        } else {
-            given_or(read, current.read)
-        },
-        write: if *no_write {
-            Vec::new()
-        } else {
-            given_or(write, current.write)
-        },
-        rate: Some(rate.unwrap_or(current.rate)),
-        // The node keeps the volume if the request has none.
-        volume: *volume,
+    let change = |current: FleetView| {
+        Ok(Document {
+            keys: given_or(&keys, current.keys),
+            read: if *no_read {
+                Vec::new()
+            } else {
+                given_or(read, current.read)
+            },
+            write: if *no_write {
+                Vec::new()
+            } else {
+                given_or(write, current.write)
+            },
+            rate: Some(rate.unwrap_or(current.rate)),
+            // The node keeps the volume if the request has none.
+            volume: *volume,
+        })
     };
-    client
-        .request_with_body(Method::PUT, &path(name), &document)
-        .await
+    let (_, response) = client.update(&path(name), change).await?;
+    Ok(response)
 }
 
 /// Reads and parses public keys locally, so that a private key is not sent by mistake.

@@ -163,28 +163,21 @@ pub(crate) async fn allow_calls(client: &Client, servers: &[String]) -> Done {
 }
 
 async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
-    let before = client
-        .get::<SettingView>(&path(key))
-        .await?
-        .value
-        .unwrap_or_default();
-    let all: BTreeSet<&str> = before
-        .split(',')
-        .chain(entries.split(','))
-        .map(str::trim)
-        .filter(|it| !it.is_empty())
-        .collect();
-
-    let request = PutSettingRequest {
-        value: all.into_iter().collect(),
+    let change = |current: SettingView| {
+        let before = current.value.unwrap_or_default();
+        let all: BTreeSet<&str> = before
+            .split(',')
+            .chain(entries.split(','))
+            .map(str::trim)
+            .filter(|it| !it.is_empty())
+            .collect();
+        Ok(PutSettingRequest {
+            value: all.into_iter().collect(),
+        })
     };
-    output::answer(
-        &client
-            .request_with_body(Method::PUT, &path(key), &request)
-            .await?,
-        as_json,
-        print_change,
-    )
+
+    let (_, response) = client.update(&path(key), change).await?;
+    output::answer(&response, as_json, print_change)
 }
 
 /// Warns of each address that the cluster needs but may not call. Setting `may_call` replaces the

@@ -186,26 +186,38 @@ impl SinkName {
 }
 
 impl SinkOptions {
-    fn apply_to(&self, current: Document) -> Result<Document, Failure> {
+    fn read_secrets(&self) -> Result<Secrets, Failure> {
         let read = |file: &PathBuf| {
             secret::warn_if_open(file);
             secret::read(file).map(|line| Secret::new(line.reveal().clone()))
         };
-        let authorization = self.authorization_file.as_ref().map(read).transpose()?;
 
-        Ok(Document {
+        let authorization = self.authorization_file.as_ref().map(read).transpose()?;
+        let removal = self.no_authorization.then(|| Secret::new(String::new()));
+        Ok(Secrets {
+            signing: self.secret_file.as_ref().map(read).transpose()?,
+            authorization: authorization.or(removal),
+        })
+    }
+
+    fn apply_to(&self, current: Document, secrets: Secrets) -> Document {
+        Document {
             buckets: current.buckets,
             to: current.to,
             single: self.single || current.single,
             keep: self.keep.clone().or(current.keep),
             behind: self.behind.clone().or(current.behind),
-            secret: self.secret_file.as_ref().map(read).transpose()?,
-            authorization: match authorization {
-                None if self.no_authorization => Some(Secret::new(String::new())),
-                given => given,
-            },
-        })
+            secret: secrets.signing,
+            authorization: secrets.authorization,
+        }
     }
+}
+
+/// The secrets that the options name. They are read once, because they may come from a pipe.
+#[derive(Clone)]
+struct Secrets {
+    signing: Option<Secret>,
+    authorization: Option<Secret>,
 }
 
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
@@ -272,11 +284,12 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
         to,
         options,
     } = arguments;
-    let document = options.apply_to(Document {
+    let required = Document {
         buckets: bucket.clone(),
         to: to.clone(),
         ..Document::default()
-    })?;
+    };
+    let document = options.apply_to(required, options.read_secrets()?);
     client
         .create(
             &sink.path(""),
@@ -294,19 +307,20 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         options,
         no_single,
     } = arguments;
-    let current: SinkView = client.get(&sink.path("")).await?;
+    let secrets = options.read_secrets()?;
 
-    let mut document = options.apply_to(current.definition)?;
-    document.buckets = given_or(bucket, document.buckets);
-    document.to = to.clone().unwrap_or(document.to);
-    if *no_single {
-        document.single = false;
-    }
+    let change = |current: SinkView| {
+        let mut document = options.apply_to(current.definition, secrets.clone());
+        document.buckets = given_or(bucket, document.buckets);
+        document.to = to.clone().unwrap_or(document.to);
+        if *no_single {
+            document.single = false;
+        }
+        Ok(document)
+    };
+    let (replaced, response) = client.update(&sink.path(""), change).await?;
 
-    let response = client
-        .request_with_body(Method::PUT, &sink.path(""), &document)
-        .await?;
-    if current.has_authorization
+    if replaced.has_authorization
         && !options.no_authorization
         && !read::<SinkView>(&response)?.has_authorization
     {

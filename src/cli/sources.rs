@@ -140,11 +140,17 @@ impl SourceName {
 }
 
 impl SourceOptions {
-    fn apply_to(&self, current: Document) -> Result<Document, Failure> {
-        if let Some(file) = &self.secret_file {
-            secret::warn_if_open(file);
-        }
-        let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
+    /// Reads the secret, which may come from a pipe. An empty one removes the stored secret.
+    fn read_secret(&self) -> Result<Option<Secret>, Failure> {
+        let Some(file) = &self.secret_file else {
+            return Ok(self.no_secret.then(|| Secret::new(String::new())));
+        };
+
+        secret::warn_if_open(file);
+        Ok(Some(Secret::new(secret::read(file)?.reveal().clone())))
+    }
+
+    fn apply_to(&self, current: Document, secret: Option<Secret>) -> Result<Document, Failure> {
         let Schedule { every, cron, zone } = self.schedule.apply_to(Schedule {
             every: current.every,
             cron: current.cron,
@@ -175,10 +181,7 @@ impl SourceOptions {
                 .filter(|names| !names.is_empty()),
             skip_footer: self.skip_footer.or(current.skip_footer),
             max_removed: self.max_removed.or(current.max_removed),
-            secret: secret
-                .map(|secret| secret.reveal().clone())
-                .or(self.no_secret.then(String::new))
-                .map(Secret::new),
+            secret,
         })
     }
 }
@@ -259,7 +262,7 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
     client
         .create(
             &source.path(""),
-            &options.apply_to(required)?,
+            &options.apply_to(required, options.read_secret()?)?,
             replaced_warning("source", &source.name),
         )
         .await
@@ -273,19 +276,20 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
         options,
         no_mirror,
     } = arguments;
-    let current: SourceView = client.get(&source.path("")).await?;
+    let secret = options.read_secret()?;
 
-    let mut document = options.apply_to(current.definition)?;
-    document.from = from.clone().unwrap_or(document.from);
-    document.bucket = bucket.clone().unwrap_or(document.bucket);
-    if *no_mirror {
-        document.mode = Some(Mode::Add);
-    }
+    let change = |current: SourceView| {
+        let mut document = options.apply_to(current.definition, secret.clone())?;
+        document.from = from.clone().unwrap_or(document.from);
+        document.bucket = bucket.clone().unwrap_or(document.bucket);
+        if *no_mirror {
+            document.mode = Some(Mode::Add);
+        }
+        Ok(document)
+    };
+    let (replaced, response) = client.update(&source.path(""), change).await?;
 
-    let response = client
-        .request_with_body(Method::PUT, &source.path(""), &document)
-        .await?;
-    if current.has_secret
+    if replaced.has_secret
         && !options.no_secret
         && !output::read::<SourceView>(&response)?.has_secret
     {

@@ -193,17 +193,16 @@ async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, F
 }
 
 async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
-    let path = arguments.task.path("");
-    let current: TaskView = client.get(&path).await?;
+    let change = |current: TaskView| {
+        let mut document = arguments.options.apply_to(current.definition)?;
+        if arguments.no_call {
+            document.call = None;
+        }
+        Ok(document)
+    };
 
-    let mut document = arguments.options.apply_to(current.definition)?;
-    if arguments.no_call {
-        document.call = None;
-    }
-
-    client
-        .request_with_body(Method::PUT, &path, &document)
-        .await
+    let (_, response) = client.update(&arguments.task.path(""), change).await?;
+    Ok(response)
 }
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {

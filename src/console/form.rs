@@ -21,6 +21,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::typed_time::{FORMS, Period};
 
 pub(crate) mod controls;
+pub(crate) mod edits;
 pub(crate) mod refill;
 pub(crate) mod results;
 pub(crate) mod stale;

@@ -14,6 +14,7 @@
 //! ```
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use askama::Template;
 use axum::extract::FromRequestParts;
@@ -37,6 +38,7 @@ use ringfort_observe::alarm::Alarm;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::{Code, Severity};
+use ringfort_proto::control::{self, resource::Resource};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -207,6 +209,8 @@ pub struct Page {
     pub alarms: Vec<Alarm>,
     /// The paths of the tabs whose feature this cluster does not use.
     pub unused: Vec<&'static str>,
+    /// The control state when the page was requested.
+    pub state: Arc<control::State>,
 }
 
 impl Page {
@@ -238,7 +242,14 @@ impl Page {
                 Vec::new()
             },
             unused: navigation::unused(node),
+            state: node.control.state(),
         }
+    }
+
+    /// The value of a form's `data-version` field. It changes with the resource's secrets, and when
+    /// the resource is removed and created again.
+    pub fn hidden_version(&self, resource: Resource, name: &str) -> String {
+        self.state.hidden_version(resource, name)
     }
 
     /// Builds the frame that the machine owner of a healthy cluster sees.
@@ -263,6 +274,7 @@ impl Page {
             is_all_drained: false,
             alarms: Vec::new(),
             unused: Vec::new(),
+            state: Arc::default(),
         }
     }
 

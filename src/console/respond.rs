@@ -17,6 +17,7 @@ use axum::response::{Html, IntoResponse, Response};
 use crate::data::imports::Imports;
 use crate::dispatch::{self, Dispatcher, Visitor};
 use crate::form::controls::PageForm;
+use crate::form::edits::{EditId, Edits};
 use crate::form::{self, Form, refill, results, stale};
 use crate::html::{self, Document};
 use crate::page::{self, Answer, Refused, Snapshot, Visit};
@@ -37,6 +38,7 @@ const EDIT_ATTEMPTS_MAX: usize = 3;
 pub struct Responder {
     node: Node,
     pub dispatcher: Dispatcher,
+    edits: Edits,
 }
 
 /// A request, described as the submission of a form.
@@ -77,6 +79,7 @@ impl Responder {
         Self {
             node: node.clone(),
             dispatcher: Dispatcher::new(node, imports),
+            edits: Edits::default(),
         }
     }
 
@@ -190,6 +193,13 @@ impl Responder {
         parts: Parts,
         next: Next,
     ) -> Result<Response, Problem> {
+        let mut last_edit = self.edits.lock(&submission.url).await;
+        let edit_id = || {
+            let user = &visitor.visit.caller.name;
+            let index = self.node.control.view().index;
+            EditId::new(user, &submission.url, &submission.fields, index)
+        };
+
         let mut is_partly_saved = false;
         let mut conflict = stale::keeps_changing();
 
@@ -197,6 +207,11 @@ impl Responder {
             let caller = match self.check_edit(visitor, submission, url).await {
                 Ok(base) => visitor.visit.caller.based_on(base),
                 Err(problem) => {
+                    // A form differs from its own result if the stored spelling is another, as
+                    // `1d` for `24h`.
+                    if let Some(response) = last_edit.response_to(&edit_id()) {
+                        return Ok(response);
+                    }
                     conflict = problem;
                     break;
                 }
@@ -214,6 +229,7 @@ impl Responder {
                 }
                 Some(Refused(_)) | None => {}
             }
+            last_edit.record(edit_id(), &response);
             return Ok(response);
         }
 

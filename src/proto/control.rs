@@ -63,6 +63,7 @@ pub mod precondition;
 pub mod recovery;
 mod registers;
 pub mod replace;
+pub mod resource;
 pub mod restore;
 pub mod schemas;
 pub mod settings;

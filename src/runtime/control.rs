@@ -41,9 +41,9 @@ pub struct Control {
     /// Publishes the log index of `view` whenever it changes.
     index_changes: watch::Sender<u64>,
     catch_ups: CatchUps,
-    /// Held while a bucket is created or changed. Concurrent changes would refuse each other, and
-    /// each would be logged and repeated.
-    bucket_changes: tokio::sync::Mutex<()>,
+    /// Held during [`Self::edit`]. Concurrent edits would refuse each other, and each would be
+    /// logged and repeated.
+    edits: tokio::sync::Mutex<()>,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
     started: Instant,
     /// The boot time until which the last contact with the control group counts as recent. See
@@ -65,7 +65,7 @@ impl Control {
             view,
             index_changes: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
-            bucket_changes: tokio::sync::Mutex::default(),
+            edits: tokio::sync::Mutex::default(),
             peer_status,
             started: time::mono(),
             contact_until_ms: AtomicU64::new(0),
@@ -159,6 +159,34 @@ impl Control {
         match self.view_with_bucket(name).await {
             Ok(view) => view.defined(name).cloned(),
             Err(error) => self.local_bucket(name).or(Err(error)),
+        }
+    }
+
+    /// Runs `change` on the newest state, if that passes `check`. `change` gets a caller whose
+    /// commands are conditional on that state. If a concurrent change refuses the first of them,
+    /// both steps are repeated.
+    pub async fn edit<T, F: Future<Output = Result<T, NodeError>>>(
+        &self,
+        caller: &Caller,
+        check: impl Fn(&State) -> Result<(), NodeError>,
+        change: impl Fn(Caller) -> F,
+    ) -> Result<T, NodeError> {
+        // Without a leader, every request fails here and none waits for the lock.
+        self.group.catch_up().await?;
+        let _guard = self.edits.lock().await;
+
+        // The loop repeats only after a change through another node has succeeded.
+        loop {
+            let state = self.state();
+            check(&state)?;
+
+            let author = caller.based_on(state);
+            match change(author.clone()).await {
+                Err(error) if error.is_concurrent_change() && !author.has_changed_base() => {
+                    self.group.catch_up().await?;
+                }
+                result => return result,
+            }
         }
     }
 

@@ -97,6 +97,7 @@ mod cache {
 /// The command line.
 mod cli {
     mod commands;
+    mod concurrent;
     mod load;
     mod unexpected_responses;
     mod verbs;

@@ -1,10 +1,11 @@
 //! The forms for the servers that the app calls. A path may hold a secret, so neither it nor the
 //! secret is shown, and an empty field keeps its value.
 
-use crate::form::{Form, stale};
+use crate::form::Form;
 use ringfort_apps::servers::Address;
 use ringfort_node::Node;
 use ringfort_proto::app::Server;
+use ringfort_proto::control::resource::Resource;
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -15,8 +16,8 @@ pub struct ServerForm {
     /// Empty if the URL has a path.
     pub url: String,
     pub has_path: bool,
-    /// See [`stale::digest_of_secrets`].
-    pub hidden_digest: String,
+    /// See `State::hidden_version`.
+    pub hidden_version: String,
     pub header: String,
 }
 
@@ -25,9 +26,7 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            let secret = server.secret.as_ref().map_or("", Secret::reveal);
-            form.hidden_digest =
-                stale::digest_of_secrets(&node.control.state(), &[&server.url, secret]);
+            form.hidden_version = node.control.state().hidden_version(Resource::Server, name);
             if !form.has_path {
                 form.url = server.url;
             }

@@ -12,9 +12,8 @@ use axum::http::StatusCode;
 use crate::form::Form;
 use crate::form::controls::{ControlKind, PageForm};
 use crate::html::Document;
-use ringfort_base::{checksum, codec, message};
+use ringfort_base::{checksum, message};
 use ringfort_http::problem::Problem;
-use ringfort_proto::control::State;
 
 /// The hidden field with the digests of the values that the form showed.
 pub const SHOWN_FIELD: &str = "_shown";
@@ -105,21 +104,6 @@ pub fn partly_refused(refusal: &Problem) -> Problem {
         detail,
         ..refusal.clone()
     }
-}
-
-/// Stands in a form for secrets that it does not show, so that a save detects newer ones. It is
-/// keyed, so they cannot be guessed from it.
-pub fn digest_of_secrets(state: &State, secrets: &[&str]) -> String {
-    let Some(identity) = &state.cluster_identity else {
-        return String::new();
-    };
-    let text = secrets.join("\0");
-    codec::hex(
-        &identity
-            .context_secret()
-            .reveal()
-            .mac_16(&[b"form secrets", text.as_bytes()]),
-    )
 }
 
 /// Whether a field came back as it was shown.

@@ -20,6 +20,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control;
+use ringfort_proto::control::resource::Resource;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, VALUE_BYTES_MAX};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::cluster::queries::Unanswered;
@@ -93,9 +94,8 @@ impl SettingsForms {
         }
     }
 
-    fn digest_of_secret(&self, setting: &SettingView) -> String {
-        let stored = self.state.sections.settings.get(&*setting.key);
-        stale::digest_of_secrets(&self.state, &[stored.map_or("", Secret::reveal)])
+    fn hidden_version(&self, setting: &SettingView) -> String {
+        self.state.hidden_version(Resource::Setting, &setting.key)
     }
 
     fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {

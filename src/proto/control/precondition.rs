@@ -1,14 +1,10 @@
 //! Turns a command that replaces a definition into a compare-and-set, so that an edit cannot undo a
-//! concurrent change.
-//!
-//! Every node must compute the same digest, whatever its release. A digest therefore covers only
-//! stored forms, and what it covers for a command never changes.
+//! concurrent change. The digest that a command depends on is part of the stored format.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use serde::Serialize;
-
 use super::fleets::FleetCommand;
+use super::resource::{Resource, digest};
 use super::schemas::SchemaCommand;
 use super::{Command, State};
 use crate::app::AppCommand;
@@ -18,7 +14,6 @@ use crate::documents::DocumentCommand;
 use crate::refusal::{Reason, Refused};
 use crate::sources::state::SourceCommand;
 use crate::tasks::state::TaskCommand;
-use ringfort_base::{checksum, codec};
 
 impl Command {
     /// Makes this command fail unless the value that it replaces is still as in `base`. A command
@@ -108,73 +103,57 @@ impl State {
         self.apply(command)
     }
 
-    /// The digest of the value that a command would replace, or of its absence. It leaves out what
-    /// changes without an operator, such as the runs of a task.
+    /// The digest of the value that a command would replace, or of its absence.
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "no other command replaces a definition"
     )]
     fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
-        let sections = &self.sections;
+        let of = |resource, name| digest(&self.definition_digest(resource, name));
 
         Some(match command {
             Command::PutBucket { name, .. }
+            | Command::RemoveBucket { name }
             | Command::Schema(
                 SchemaCommand::PutMap { name, .. } | SchemaCommand::PutByPrefix { name, .. },
-            ) => digest(&self.buckets.get(name).map(|it| (it.id, &it.definition))),
-            Command::PutUser { name, .. } | Command::SetScopes { name, .. } => {
-                digest(&self.users.get(name).map(|user| &user.scopes))
-            }
+            ) => of(Resource::Bucket, name),
+            Command::PutUser { name, .. }
+            | Command::SetScopes { name, .. }
+            | Command::RemoveUser { name } => of(Resource::User, name),
             // An edit sets the groups before the scopes, so it is refused before it sets either.
             Command::SetGroups { name, .. } => {
-                let scopes = self.users.get(name).map(|user| &user.scopes);
-                digest(&(scopes, self.groups_of(name)))
+                digest(&(of(Resource::User, name), self.groups_of(name)))
             }
-            // The same holds for a fleet's definition and its volume.
-            Command::Fleet(FleetCommand::Put { name, .. }) => {
-                let definition = sections.fleets.get(name).map(|fleet| &fleet.definition);
-                digest(&(definition, self.fleet_volume(name)))
+            Command::Fleet(FleetCommand::Put { name, .. } | FleetCommand::Remove { name }) => {
+                of(Resource::Fleet, name)
             }
+            // This follows the same edit's `Put`, so it cannot depend on the whole definition.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_volume(name))
             }
-            Command::Task(TaskCommand::Put { name, .. }) => {
-                digest(&self.tasks.all.get(name).map(|task| &task.definition))
+            Command::Task(TaskCommand::Put { name, .. } | TaskCommand::Remove { name }) => {
+                of(Resource::Task, name)
             }
             Command::Source(
-                SourceCommand::Put { name, .. } | SourceCommand::PutTable { name, .. },
-            ) => {
-                let source = sections.sources.get(name).map(|source| &source.definition);
-                let task = self.tasks.all.get(name).map(|task| &task.definition);
-                digest(&(source.map(|it| (it, &it.table)), task))
-            }
+                SourceCommand::Put { name, .. }
+                | SourceCommand::PutTable { name, .. }
+                | SourceCommand::Remove { name },
+            ) => of(Resource::Source, name),
             Command::Sink(
-                SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. },
-            ) => {
-                let sink = sections.sinks.by_name.get(name);
-                digest(&sink.map(|it| (&it.definition, Vec::from_iter(it.feeds.keys()))))
+                SinkCommand::Put { name, .. }
+                | SinkCommand::PutAuthorized { name, .. }
+                | SinkCommand::Remove { name },
+            ) => of(Resource::Sink, name),
+            Command::App(AppCommand::SetServer { name, .. }) => of(Resource::Server, name),
+            Command::Document(DocumentCommand::Put { name, .. }) => {
+                let document = self.sections.documents.all.get(name);
+                digest(&document.map(|document| document.last_number()))
             }
-            Command::App(AppCommand::SetServer { name, .. }) => {
-                digest(&sections.app.servers.get(name))
-            }
-            Command::Document(DocumentCommand::Put { name, .. }) => digest(
-                &sections
-                    .documents
-                    .all
-                    .get(name)
-                    .map(|document| document.last_number()),
-            ),
             // Settings depend on each other, as a relay and its password do.
-            Command::Set(_) => digest(&sections.settings),
+            Command::Set(_) => digest(&self.sections.settings),
             _ => return None,
         })
     }
-}
-
-fn digest(value: &impl Serialize) -> u64 {
-    let mut bytes = Vec::new();
-    codec::append(&mut bytes, value);
-    checksum::sha256_u64(&[&bytes])
 }
 
 #[cfg(test)]

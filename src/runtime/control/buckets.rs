@@ -64,24 +64,16 @@ impl Control {
         name: &str,
         options: BucketOptions,
     ) -> Result<bool, NodeError> {
-        // Without a leader, every request fails here and none waits for the lock.
-        self.group.catch_up().await?;
-        let _guard = self.bucket_changes.lock().await;
-
-        // Unset options must keep the newest definition's values, so the command is conditional on
-        // the definition that was read. The loop repeats only after another change has succeeded.
-        loop {
-            // A caller that has its own base handles a conflict itself.
-            let rebased = caller.base.is_none().then(|| caller.based_on(self.state()));
-
-            let author = rebased.as_ref().unwrap_or(caller);
-            match self.try_put_bucket(author, name, options.clone()).await {
-                Err(error) if error.is_concurrent_change() && rebased.is_some() => {
-                    self.group.catch_up().await?
-                }
-                result => return result,
-            }
+        // A caller that has its own base handles a conflict itself.
+        if caller.base.is_some() {
+            self.group.catch_up().await?;
+            return self.try_put_bucket(caller, name, options).await;
         }
+
+        // Unset options must keep the values of the newest definition.
+        let options = &options;
+        let put = |author| async move { self.try_put_bucket(&author, name, options.clone()).await };
+        self.edit(caller, |_| Ok(()), put).await
     }
 
     async fn try_put_bucket(

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
 
-use crate::support::Reply;
 use crate::support::crawl::{button, crawl, route_of};
 use crate::support::data_pages::between;
 use crate::support::form_fixture::{ADMIN, Fixture};
 use crate::support::form_kinds::{FORMS, Kind, classify};
 use crate::support::html_forms::{Submission, submissions};
+use crate::support::{Reply, call};
 
 const SECRET: &str = "a secret that never comes back";
 
@@ -330,13 +330,10 @@ async fn race(fixture: &Fixture, forms: [Submission; 2]) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_simultaneous_edits_one_is_refused() {
     let fixture = Fixture::start().await;
-    crate::support::call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
+    call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
     let mut faults = Vec::new();
 
-    // A map has no conditional writes: its kind promises that the later one wins.
-    let conditional = EDITS.iter().filter(|(url, ..)| !url.contains("/fields?"));
-
-    for (url, label, [theirs, mine]) in conditional {
+    for (url, label, [theirs, mine]) in EDITS {
         let mut opened = button(url, &fixture.admin.page(url).await, label);
         if *url == "/application" {
             opened = opened.with("secret", "a b");
@@ -377,9 +374,34 @@ async fn an_edit_is_refused_if_a_version_was_staged_since_the_form_was_shown() {
 async fn an_edit_that_is_submitted_twice_is_no_conflict() {
     let fixture = Fixture::start().await;
     let url = "/sinks/erp";
-    let edit = button(url, &fixture.admin.page(url).await, "Save").with("keep", "2d");
+    let edit = button(url, &fixture.admin.page(url).await, "Save").with("keep", "48h");
+    let edit = edit.with("authorization", "a b");
 
     assert_eq!(race(&fixture, [edit.clone(), edit]).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_is_refused_if_its_subject_was_removed_and_created_again() {
+    let fixture = Fixture::start().await;
+
+    for (path, definition, url) in [
+        ("/v1/buckets/again", "{}", "/data/again/about"),
+        (
+            "/v1/users/again",
+            r#"{"scopes":["data"]}"#,
+            "/settings/users/again",
+        ),
+        ("/v1/tasks/again", r#"{"every":"9h"}"#, "/tasks/again"),
+    ] {
+        let send = async |method, body| call(&fixture.owner, method, path, &[], body).await.status;
+        assert_eq!(send("PUT", definition).await, 201);
+        let opened = button(url, &fixture.admin.page(url).await, "Save");
+
+        assert_eq!(send("DELETE", "").await, 204);
+        assert_eq!(send("PUT", definition).await, 201);
+
+        assert_eq!(fixture.admin.submit(&opened).await.status, 412, "{url}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -412,6 +434,8 @@ async fn an_edit_over_a_newer_secret_is_refused() {
     for (url, field) in [
         ("/application", "secret"),
         ("/settings/mail", "mail_password"),
+        ("/sinks/erp", "authorization"),
+        ("/sources/feed", "secret"),
     ] {
         let opened = button(url, &fixture.admin.page(url).await, "Save");
         let theirs = fixture
@@ -428,16 +452,8 @@ async fn an_edit_over_a_newer_secret_is_refused() {
 async fn simultaneous_requests_for_two_options_of_a_bucket_set_both() {
     let fixture = Fixture::start().await;
     let path = "/v1/buckets/odd";
-    let put = async |body| {
-        crate::support::call(&fixture.owner, "PUT", path, &[], body)
-            .await
-            .status
-    };
-    let get = async || {
-        crate::support::call(&fixture.owner, "GET", path, &[], "")
-            .await
-            .json()
-    };
+    let put = async |body| call(&fixture.owner, "PUT", path, &[], body).await.status;
+    let get = async || call(&fixture.owner, "GET", path, &[], "").await.json();
     let before = get().await;
 
     let statuses = tokio::join!(put(r#"{"ttl":"9d"}"#), put(r#"{"class":"critical"}"#));
@@ -470,7 +486,7 @@ async fn an_edit_over_a_newer_change_is_refused_once() {
         .filter(|row| FORMS[*row].0 == Kind::Edit && FORMS[*row].1 != "/application/secret")
         .collect();
     // A staged table would refuse every change of a single rule.
-    crate::support::call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
+    call(&fixture.owner, "DELETE", "/v1/routes/versions/2", &[], "").await;
 
     for (url, label, [theirs, mine]) in EDITS {
         let mut opened = button(url, &fixture.admin.page(url).await, label);

@@ -1,0 +1,128 @@
+//! ETags and conditional requests for definitions, such as those of fleets and tasks. With them, a
+//! client can read, change and write a definition without undoing a concurrent change.
+
+use axum::Json;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+
+use crate::describe::{Content, OperationSpec};
+use crate::headers;
+use crate::parameter::{self, ParameterType};
+use ringfort_http::problem::Problem;
+use ringfort_node::Node;
+use ringfort_proto::control::State;
+use ringfort_proto::control::resource::Resource;
+use ringfort_proto::refusal::Reason;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+
+/// The definition that a request names.
+pub(crate) struct Definition<'a> {
+    node: &'a Node,
+    resource: Resource,
+    name: &'a str,
+}
+
+/// `If-Match` and `If-None-Match`, each empty if the request lacks it.
+struct Conditions {
+    if_match: Vec<String>,
+    if_none_match: Vec<String>,
+}
+
+impl<'a> Definition<'a> {
+    pub(crate) fn new(node: &'a Node, resource: Resource, name: &'a str) -> Self {
+        Self {
+            node,
+            resource,
+            name,
+        }
+    }
+
+    /// Responds with a view, and the ETag of the definition that it shows.
+    pub(crate) async fn read<T: Serialize, F: Future<Output = Result<T, NodeError>>>(
+        &self,
+        view: impl Fn() -> F,
+    ) -> Result<Response, Problem> {
+        let current_etag = || self.node.control.state().etag(self.resource, self.name);
+
+        // The loop repeats only if the definition has changed while the view was built.
+        loop {
+            let etag = current_etag();
+            let mut response = Json(view().await?).into_response();
+            if etag != current_etag() {
+                continue;
+            }
+
+            if let Some(etag) = etag {
+                let value = headers::header_value(&etag);
+                response.headers_mut().insert(header::ETAG, value);
+            }
+            return Ok(response);
+        }
+    }
+
+    /// Runs `change` if the request's conditions hold. It must act as the caller that it is given,
+    /// and may run more than once.
+    pub(crate) async fn write<T, F: Future<Output = Result<T, NodeError>>>(
+        &self,
+        caller: &Caller,
+        request_headers: &HeaderMap,
+        change: impl Fn(Caller) -> F,
+    ) -> Result<T, Problem> {
+        let conditions = Conditions {
+            if_match: headers::comma_separated(request_headers, "if-match"),
+            if_none_match: headers::comma_separated(request_headers, "if-none-match"),
+        };
+        if conditions.if_match.is_empty() && conditions.if_none_match.is_empty() {
+            return Ok(change(caller.clone()).await?);
+        }
+
+        let check = |state: &State| self.check(&conditions, state);
+        Ok(Box::pin(self.node.control.edit(caller, check, change)).await?)
+    }
+
+    fn check(&self, conditions: &Conditions, state: &State) -> Result<(), NodeError> {
+        let etag = state.etag(self.resource, self.name);
+        // A proxy that compresses marks the ETag as weak.
+        let is_listed = |tags: &[String]| {
+            let mut tags = tags.iter().map(|tag| tag.trim_start_matches("W/"));
+            etag.as_ref()
+                .is_some_and(|etag| tags.any(|tag| tag == "*" || tag == etag))
+        };
+
+        let subject = format!("{} `{}`", self.resource.noun(), self.name.escape_debug());
+        let reason = if is_listed(&conditions.if_none_match) {
+            format!("there is a {subject} already")
+        } else if conditions.if_match.is_empty() || is_listed(&conditions.if_match) {
+            return Ok(());
+        } else if etag.is_some() {
+            format!("{subject} has changed since it was read")
+        } else {
+            format!("there is no {subject}")
+        };
+        Err(Reason::VersionChanged.because(reason).into())
+    }
+}
+
+impl OperationSpec {
+    /// Describes a route that calls [`Definition::write`].
+    pub(crate) fn conditional(self) -> Self {
+        let tags = ParameterType::Text;
+        self.with_parameters(&[
+            parameter::header(
+                "If-Match",
+                "The `ETag` of a GET, which the definition must still have; `*` if it must exist",
+                tags,
+                "*",
+            ),
+            parameter::header(
+                "If-None-Match",
+                "`*` if the definition must not exist",
+                tags,
+                "*",
+            ),
+        ])
+        .with_responses(&[(412, "A condition does not hold", Content::Problem)])
+    }
+}

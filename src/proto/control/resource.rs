@@ -1,0 +1,121 @@
+//! The named definitions that an operator edits, and the digests that reveal a change of one.
+//!
+//! Every node must compute the same digest, whatever its release. A digest therefore covers only
+//! stored forms, and what it covers never changes.
+
+use serde::Serialize;
+
+use super::State;
+use ringfort_base::{checksum, codec};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource {
+    Bucket,
+    Fleet,
+    /// A server that the app calls.
+    Server,
+    Setting,
+    Sink,
+    Source,
+    Task,
+    User,
+}
+
+impl Resource {
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Bucket => "bucket",
+            Self::Fleet => "fleet",
+            Self::Server => "server",
+            Self::Setting => "setting",
+            Self::Sink => "sink",
+            Self::Source => "source",
+            Self::Task => "task",
+            Self::User => "user",
+        }
+    }
+}
+
+impl State {
+    /// The quoted ETag of a definition, or `None` if there is no such resource.
+    pub fn etag(&self, resource: Resource, name: &str) -> Option<String> {
+        let digest = self.definition_digest(resource, name)?;
+        Some(format!("\"{}\"", self.keyed(digest)))
+    }
+
+    /// Stands in a form for what the form does not show, so that a save detects a change of it.
+    pub fn hidden_version(&self, resource: Resource, name: &str) -> String {
+        self.keyed(self.hidden_digest(resource, name))
+    }
+
+    /// Covers all that an operator sets, and not what changes by itself, such as a task's runs.
+    pub(super) fn definition_digest(&self, resource: Resource, name: &str) -> Option<u64> {
+        let sections = &self.sections;
+
+        let visible = match resource {
+            Resource::Bucket => digest(&self.buckets.get(name)?.definition),
+            Resource::Fleet => {
+                let definition = &sections.fleets.get(name)?.definition;
+                digest(&(definition, self.fleet_volume(name)))
+            }
+            Resource::Server => digest(sections.app.servers.get(name)?),
+            // A setting that has its default exists too.
+            Resource::Setting => digest(&sections.settings.get(name)),
+            Resource::Sink => {
+                let sink = sections.sinks.by_name.get(name)?;
+                digest(&(&sink.definition, Vec::from_iter(sink.feeds.keys())))
+            }
+            Resource::Source => {
+                let definition = &sections.sources.get(name)?.definition;
+                let schedule = self.tasks.all.get(name).map(|task| &task.definition);
+                digest(&(definition, &definition.table, schedule))
+            }
+            Resource::Task => digest(&self.tasks.all.get(name)?.definition),
+            Resource::User => digest(&self.users.get(name)?.scopes),
+        };
+        Some(digest(&(visible, self.hidden_digest(resource, name))))
+    }
+
+    /// Covers a resource's secrets, and what distinguishes it from a removed one of the same name.
+    fn hidden_digest(&self, resource: Resource, name: &str) -> u64 {
+        let sections = &self.sections;
+        let task_id = self.tasks.all.get(name).map(|task| task.id);
+
+        match resource {
+            Resource::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
+            Resource::Fleet => self.fleet_generation(name),
+            // The path of a URL may be a secret.
+            Resource::Server => {
+                let server = sections.app.servers.get(name);
+                digest(&server.map(|server| (&server.url, &server.secret)))
+            }
+            Resource::Setting => digest(&sections.settings.get(name)),
+            Resource::Sink => {
+                let secret = sections.sinks.by_name.get(name).map(|sink| &sink.secret);
+                digest(&(secret, sections.sink_authorizations.get(name)))
+            }
+            Resource::Source => {
+                let secret = sections.sources.get(name).map(|source| &source.secret);
+                digest(&(secret, task_id))
+            }
+            Resource::Task => digest(&task_id),
+            Resource::User => digest(&self.users.get(name).map(|user| user.made_ms)),
+        }
+    }
+
+    /// Keys a digest that leaves the cluster, so that no secret can be guessed from it.
+    fn keyed(&self, digest: u64) -> String {
+        let Some(identity) = &self.cluster_identity else {
+            return String::new();
+        };
+
+        let key = identity.context_secret();
+        codec::hex(&key.reveal().mac_16(&[b"definition", &digest.to_be_bytes()]))
+    }
+}
+
+pub(super) fn digest(value: &impl Serialize) -> u64 {
+    let mut bytes = Vec::new();
+    codec::append(&mut bytes, value);
+    checksum::sha256_u64(&[&bytes])
+}
