@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+/// The delay after so many doublings, for a caller that stores a count of its failures.
+pub fn doubled_ms(first_ms: u64, doublings: u32, max_ms: u64) -> u64 {
+    let factor = 2_u64.saturating_pow(doublings);
+    first_ms.saturating_mul(factor).min(max_ms)
+}
+
 /// Computes the delays between the attempts of one operation that is retried forever.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {

@@ -1,6 +1,7 @@
 //! The lowest layer provides ids, limits, clocks, codecs, randomness and redaction. It depends on
 //! no other part of the product.
 
+pub mod address;
 pub mod allocator;
 pub mod backoff;
 pub mod busy;
@@ -32,6 +33,7 @@ pub mod size;
 pub mod socket_path;
 pub mod sort;
 pub mod tasks;
+pub mod text;
 pub mod tick;
 pub mod time;
 pub mod units;

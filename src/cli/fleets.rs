@@ -171,15 +171,11 @@ impl DeviceArguments {
         };
 
         let bytes = user_file::read(file).map_err(|error| Failure::io(file.display(), &error))?;
-        let text = secret::text_of(&bytes)
-            .ok_or_else(|| bad_data(file.display(), "it is not text in UTF-8 or UTF-16"))?;
+        let text =
+            ringfort_base::text::decode(&bytes).map_err(|error| bad_data(file.display(), error))?;
         let text = text.replace("\r\n", "\n");
         let lines = (1..)
-            .zip(
-                text.trim_start_matches('\u{feff}')
-                    .split(['\n', '\r'])
-                    .map(str::trim),
-            )
+            .zip(text.split(['\n', '\r']).map(str::trim))
             .filter(|(_, id)| !id.is_empty());
 
         let check_line = |(number, id): (u64, &str)| {

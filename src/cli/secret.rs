@@ -10,7 +10,7 @@ use crate::output::Failure;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{file, user_file};
+use ringfort_base::{file, text, user_file};
 
 /// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a credential of
 /// the service manager.
@@ -38,26 +38,11 @@ pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
     } else {
         ""
     };
-    let binary = || {
-        Failure::new(
-            Exit::BadData,
-            format!("{} is not text{advice}; nothing was sent", path.display()),
-        )
-    };
-    Ok(text_of(&bytes)
-        .ok_or_else(binary)?
-        .trim_start_matches('\u{feff}')
-        .to_owned())
-}
-
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which PowerShell and Excel write.
-pub(crate) fn text_of(bytes: &[u8]) -> Option<String> {
-    let Some(wide) = bytes.strip_prefix(&[0xff, 0xfe]) else {
-        return String::from_utf8(bytes.to_vec()).ok();
-    };
-    encoding_rs::UTF_16LE
-        .decode_without_bom_handling_and_without_replacement(wide)
-        .map(String::from)
+    let text = text::decode(&bytes).map_err(|text::NotText| {
+        let message = format!("{} is not text{advice}; nothing was sent", path.display());
+        Failure::new(Exit::BadData, message)
+    })?;
+    Ok(text.into_owned())
 }
 
 /// Reads a whole file of at most `max` bytes. A pipe, such as a shell's `<(…)`, is accepted,

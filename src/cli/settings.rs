@@ -207,10 +207,9 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
             }
             password
         }
-        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => secret::read(file)?
-            .reveal()
-            .trim_start_matches('\u{feff}')
-            .to_owned(),
+        (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, Some(file)) => {
+            secret::read(file)?.reveal().clone()
+        }
         (_, Some(value), _) => {
             if shared::is_password(key) {
                 output::note(

@@ -153,7 +153,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
 
     let bytes = match from
         .to_str()
-        .filter(|from| from.starts_with("https://") || from.starts_with("http://"))
+        .filter(|from| ringfort_base::address::is_http(from))
     {
         Some(url) => download(url.to_owned(), channel).await?,
         None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,

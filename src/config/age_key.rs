@@ -64,7 +64,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
         return Err(DecryptError::Passphrase);
     }
 
-    let text = ascii_text(key_file);
+    let text = ringfort_base::text::decode_keys(key_file);
     let classic = text.split_whitespace().filter_map(|word| {
         Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>)
     });
@@ -92,7 +92,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], encrypted: R) -> Result<impl Read + use
 /// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt
 /// to both at once.
 pub fn public_keys(key_file: &[u8]) -> Vec<String> {
-    let text = ascii_text(key_file);
+    let text = ringfort_base::text::decode_keys(key_file);
     let post_quantum =
         |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
     let classic = |word: &str| {
@@ -110,16 +110,6 @@ pub fn public_keys(key_file: &[u8]) -> Vec<String> {
     } else {
         keys
     }
-}
-
-/// Drops all bytes that are not ASCII, which no key has. PowerShell redirects into UTF-16, and
-/// editors add a byte order mark.
-fn ascii_text(key_file: &[u8]) -> String {
-    key_file
-        .iter()
-        .filter(|byte| (1..0x80).contains(*byte))
-        .map(|byte| char::from(*byte))
-        .collect()
 }
 
 /// A decrypting reader whose errors name the likely cause.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use ringfort_base::address;
 use ringfort_base::limits::CONNECTIONS_MAX;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -100,7 +101,7 @@ pub(super) fn check_web_url(value: &str) -> Result<(), ValueError> {
         .strip_suffix('/')
         .unwrap_or(value)
         .to_ascii_lowercase();
-    let is_web = origin.starts_with("https://") || origin.starts_with("http://");
+    let is_web = address::is_http(&origin);
     let is_plain = origin
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b":/.-_[]".contains(&byte));
@@ -326,7 +327,7 @@ pub(super) fn check_s3_url(value: &str) -> Result<(), ValueError> {
         return Ok(());
     }
 
-    let is_http = value.starts_with("https://") || value.starts_with("http://");
+    let is_http = address::is_http(value);
     let uri = match value.parse::<http::Uri>() {
         Ok(uri) if is_http && !value.contains(['@', '?', '#']) => uri,
         Ok(_) | Err(_) => return Err(ValueError::S3Url),

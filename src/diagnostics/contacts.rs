@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_admin::access::session::sign_on::SignOn;
+use ringfort_base::address::Server;
 use ringfort_features::site::line::{self, LineError};
 use ringfort_net::call::{Endpoint, RequestError};
 use ringfort_net::resolve;
@@ -95,20 +96,12 @@ pub struct Contacts {
 
 /// Returns the scheme of a URL and its `HOST:PORT`. The rest is dropped, because it may contain a
 /// secret.
-fn parse_server(url: &str) -> Option<(&str, String)> {
-    let (scheme, rest) = url
-        .split_once("://")
-        .filter(|(scheme, _)| ["http", "https", "tcp", "tls"].contains(scheme))?;
-    let authority = rest
-        .split(['/', '?', '#'])
-        .next()?
-        .rsplit('@')
-        .next()?
-        .to_ascii_lowercase();
-    Some((
-        scheme,
-        ringfort_base::listen::with_port(&authority, if scheme == "https" { 443 } else { 80 }),
-    ))
+fn parse_server(url: &str) -> Option<(&'static str, String)> {
+    let Server { scheme, host, port } = Server::of(url)?;
+    let scheme = ["http", "https", "tcp", "tls"]
+        .into_iter()
+        .find(|known| *known == scheme)?;
+    Some((scheme, ringfort_base::listen::with_port(&host, port?)))
 }
 
 /// Returns the servers in the settings that `may_call` does not restrict.

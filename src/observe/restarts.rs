@@ -49,7 +49,7 @@ impl Restarts {
         // The first restart has no pause, and the next ones wait 100, 200, 400 and 800 ms.
         let doublings = u32::try_from(failures).unwrap_or(u32::MAX).checked_sub(2);
         Verdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
-            Duration::from_millis(100 << doublings.min(4))
+            Duration::from_millis(ringfort_base::backoff::doubled_ms(100, doublings, 1600))
         }))
     }
 }

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use crate::program::TARGET;
 use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
 use crate::vendor::error::{NoFile, TransferError, VendorError};
+use ringfort_base::address;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::redact::{self, Redacted};
@@ -467,8 +468,7 @@ fn absolute_location(response: &Response) -> Option<String> {
         .get(http::header::LOCATION)?
         .to_str()
         .ok()?;
-    let is_absolute = location.starts_with("https://") || location.starts_with("http://");
-    (is_absolute && !location.contains([' ', '#'])).then(|| location.to_owned())
+    (address::is_http(location) && !location.contains([' ', '#'])).then(|| location.to_owned())
 }
 
 /// `timeout`, shortened so that it ends by the deadline.

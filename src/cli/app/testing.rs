@@ -149,9 +149,9 @@ async fn run_test(
 /// Whether a file belongs to Vitest, Jest or Node. Their files have the same suffixes, but register
 /// tests by calls. They cannot be loaded to find that out, because they import their runner.
 fn is_for_another_runner(path: &Path) -> io::Result<bool> {
-    // Without the zero bytes, a file in UTF-16 is recognised too, so it later gets the error that
-    // names its encoding.
-    let code = String::from_utf8_lossy(&std::fs::read(path)?).replace('\0', "");
+    let bytes = std::fs::read(path)?;
+    let code = ringfort_base::text::decode_lossy(&bytes);
+
     let registers_test = |line: &str| {
         let callee = line.split(['(', '.']).next().unwrap_or_default();
         ["describe", "it", "test", "suite"].contains(&callee) && callee.len() < line.len()

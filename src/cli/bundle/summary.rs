@@ -38,7 +38,7 @@ pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
     }
 
     // The summary stays an untyped value, which keeps the fields of a newer release.
-    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
+    let text = ringfort_base::text::decode_lossy(&bytes);
     let summary = serde_json::from_str::<Value>(&text)
         .ok()
         .filter(|it| it.get("format").and(it.get("cluster")).is_some());

@@ -7,6 +7,7 @@ use crate::output::Failure;
 use crate::secret;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
 use ringfort_base::exit::Exit;
+use ringfort_base::text;
 use ringfort_proto::change_log::entry;
 
 /// This limit allows about 25 million ids.
@@ -35,7 +36,7 @@ impl IdFile {
 
         Ok(Self {
             name,
-            text: decode(bytes),
+            text: text::decode_lossy(&bytes).into_owned(),
         })
     }
 
@@ -43,9 +44,10 @@ impl IdFile {
     /// skipped. Any other line must be an id, because a file with several columns would otherwise
     /// look as if all ids were missing.
     pub(super) fn ids(&self) -> Result<BTreeSet<&str>, Failure> {
-        let lines = self.text.lines().map(|line| {
-            line.trim_matches(|c: char| c.is_whitespace() || c == '"' || c == '\u{feff}')
-        });
+        let lines = self
+            .text
+            .lines()
+            .map(|line| text::trim(line).trim_matches('"').trim());
 
         let mut ids = BTreeSet::new();
         for (nth, (line_index, line)) in lines
@@ -83,26 +85,14 @@ fn is_id(line: &str) -> bool {
         .is_some_and(|(hour, rest)| entry::parse_hour(hour).is_some() && is_plain(rest))
 }
 
-fn decode(bytes: Vec<u8>) -> String {
-    let encoding = match bytes.as_slice() {
-        [0xff, 0xfe, ..] | [_, 0, ..] => encoding_rs::UTF_16LE,
-        [0xfe, 0xff, ..] => encoding_rs::UTF_16BE,
-        _ => {
-            return String::from_utf8(bytes)
-                .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
-        }
-    };
-    encoding.decode_without_bom_handling(&bytes).0.into_owned()
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{IdFile, decode};
+    use super::{IdFile, text};
 
     fn count(bytes: impl Into<Vec<u8>>) -> Result<usize, String> {
         let file = IdFile {
             name: "f".to_owned(),
-            text: decode(bytes.into()),
+            text: text::decode_lossy(&bytes.into()).into_owned(),
         };
         file.ids()
             .map(|ids| ids.len())

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value;
 
+use ringfort_base::address::Server;
 use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
@@ -58,12 +59,8 @@ impl Names {
     /// `documents` hold.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
-            let host = member
-                .url
-                .as_deref()
-                .and_then(|url| url.split_once("://"))
-                .map(|(_, rest)| rest.split(':').next());
-            let host = host.flatten().map(str::to_owned);
+            let server = member.url.as_deref().and_then(Server::of);
+            let host = server.map(|server| server.host);
             [member.name.clone(), member.zone.clone()]
                 .into_iter()
                 .chain(host)

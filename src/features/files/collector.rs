@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::Files;
+use ringfort_base::backoff::doubled_ms;
 use ringfort_base::id::BucketId;
 use ringfort_base::{tick, time};
 use ringfort_runtime::budget::Priority;
@@ -35,9 +36,8 @@ struct Retry {
 
 fn backoff(failures: u64) -> Duration {
     let doublings = u32::try_from(failures.saturating_sub(QUICK_RETRIES)).unwrap_or(u32::MAX);
-    RETRY_AFTER
-        .saturating_mul(2_u32.saturating_pow(doublings))
-        .min(BACKOFF_MAX)
+    let [first_ms, max_ms] = [RETRY_AFTER, BACKOFF_MAX].map(ringfort_base::time::millis);
+    Duration::from_millis(doubled_ms(first_ms, doublings, max_ms))
 }
 
 impl Files {

@@ -38,17 +38,6 @@ pub enum KeyError {
     NotPlainPkcs8,
 }
 
-/// Drops byte order marks, the zeros of UTF-16, and the blanks that pasting puts around lines. This
-/// loses nothing, because PEM is ASCII.
-fn clean_pem(text: &[u8]) -> String {
-    let text: String = text
-        .iter()
-        .filter(|byte| (1..0x80).contains(*byte))
-        .map(|byte| char::from(*byte))
-        .collect();
-    text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
-}
-
 fn encode_pem(label: &str, der: &[u8]) -> String {
     let base64 = codec::base64(der);
     let lines: Vec<_> = base64
@@ -64,7 +53,7 @@ fn encode_pem(label: &str, der: &[u8]) -> String {
 
 /// Parses all keys in a text.
 pub fn read_public(text: &[u8]) -> Result<Vec<PublicKey>, KeyError> {
-    let text = clean_pem(text);
+    let text = ringfort_base::text::decode_keys(text);
     if text.contains("PRIVATE KEY") {
         return Err(KeyError::UnexpectedPrivate);
     }
@@ -97,7 +86,7 @@ pub fn write_public(key: &PublicKey) -> String {
 
 /// Parses a private key in unencrypted PKCS #8.
 pub(super) fn read_private(text: &[u8]) -> Result<PrivatePkcs8KeyDer<'static>, KeyError> {
-    let text = clean_pem(text);
+    let text = ringfort_base::text::decode_keys(text);
     PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).map_err(|_other| {
         if text.contains("EC PRIVATE KEY") || text.contains("ENCRYPTED") {
             KeyError::NotPlainPkcs8

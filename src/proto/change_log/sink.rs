@@ -10,6 +10,7 @@ use crate::secret::Secret;
 use crate::sink_id::SinkId;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::BucketId;
+use ringfort_base::{address, text};
 use ringfort_base::{schema, units};
 
 /// The `to` of a sink whose consumers fetch.
@@ -94,13 +95,10 @@ impl Definition {
 
     /// Its target without path and query.
     pub fn public_to(&self) -> String {
-        let Some((scheme, rest)) = self.url.as_ref().and_then(|url| url.split_once("://")) else {
-            return self.url.as_deref().unwrap_or(PULL).to_owned();
-        };
-        format!(
-            "{scheme}://{}",
-            rest.split(['/', '?', '#']).next().unwrap_or_default()
-        )
+        let url = self.url.as_deref().unwrap_or(PULL);
+        address::split_origin(url)
+            .map_or(url, |(origin, _)| origin)
+            .to_owned()
     }
 
     /// What [`Self::public_to`] leaves out. It may hold a secret.
@@ -197,9 +195,7 @@ fn duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u64, Ref
 
 /// The key of a Standard Webhooks secret.
 pub fn signing_key(secret: &Secret) -> Option<Vec<u8>> {
-    let text = secret
-        .reveal()
-        .trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}');
+    let text = text::trim(secret.reveal());
     codec::from_base64(text.strip_prefix(SECRET_PREFIX).unwrap_or(text))
         .filter(|key| (16..=256).contains(&key.len()))
 }
@@ -211,9 +207,10 @@ pub fn secret_of(key: &[u8]) -> String {
 impl Document {
     /// The header's value, unless `authorization` is missing or empty.
     pub fn authorization(&self, definition: &Definition) -> Result<Option<Secret>, Refused> {
-        let text = self.authorization.as_ref().map_or("", |secret| {
-            secret.reveal().trim_start_matches('\u{feff}').trim()
-        });
+        let text = self
+            .authorization
+            .as_ref()
+            .map_or("", |secret| text::trim(secret.reveal()));
         if text.is_empty() {
             return Ok(None);
         }

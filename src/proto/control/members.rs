@@ -625,8 +625,9 @@ fn check_announced_fields(
     let is_url_char =
         |c: char| c.is_ascii_graphic() && !matches!(c, '<' | '>' | '"' | '\'' | '`' | '\\');
     let is_url = |text: &str| {
-        let scheme = text.starts_with("https://") || text.starts_with("http://");
-        scheme && text.len() <= NODE_URL_BYTES_MAX && text.chars().all(is_url_char)
+        ringfort_base::address::is_http(text)
+            && text.len() <= NODE_URL_BYTES_MAX
+            && text.chars().all(is_url_char)
     };
     if !url.is_none_or(is_url) {
         return refuse(format!(

@@ -37,7 +37,7 @@ impl Schedule {
             (Some(last_contact_ms), 0) => (last_contact_ms, pace.every_ms),
             (Some(last_contact_ms), failures) => (
                 last_contact_ms,
-                RETRY_MS.saturating_mul(2_u64.saturating_pow(failures - 1)),
+                ringfort_base::backoff::doubled_ms(RETRY_MS, failures - 1, pace.every_ms),
             ),
         };
         now_ms >= since_ms + delay_ms.min(pace.every_ms)

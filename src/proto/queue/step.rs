@@ -12,6 +12,7 @@ use super::progress::Progress;
 use super::row::{Body, Cause, Job, Row, Span};
 use super::{ERROR_BYTES_MAX, GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
 use crate::mutant::Mutant;
+use ringfort_base::backoff::doubled_ms;
 use ringfort_base::checksum;
 use ringfort_base::id::OpId;
 
@@ -554,10 +555,9 @@ impl Row {
                 delay_ms,
                 retry,
             } => {
-                let doubled_ms = job
-                    .backoff
-                    .saturating_mul(2_u64.saturating_pow(job.taken.saturating_sub(1)));
-                let backoff_ms = doubled_ms.min(BACKOFF_MS_MAX).max(job.backoff);
+                let doublings = job.taken.saturating_sub(1);
+                let backoff_ms =
+                    doubled_ms(job.backoff, doublings, BACKOFF_MS_MAX.max(job.backoff));
                 job.failed = true;
                 job.error = may_grow.then(|| error.clone());
                 job.wait = job

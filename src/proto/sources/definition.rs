@@ -8,6 +8,7 @@ use crate::refusal::{Reason, Refused, invalid_field};
 use crate::restore_marker;
 use crate::secret::Secret;
 use crate::tasks::definition as task;
+use ringfort_base::address;
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::schema;
 
@@ -277,12 +278,8 @@ impl Definition {
 
     /// The scheme, host and port of a URL; none for a file.
     pub fn origin(&self) -> Option<&str> {
-        let rest = self
-            .from
-            .strip_prefix("http://")
-            .or_else(|| self.from.strip_prefix("https://"))?;
-        let path = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
-        self.from.get(..self.from.len() - path)
+        let (origin, _) = address::split_origin(&self.from)?;
+        address::is_http(origin).then_some(origin)
     }
 
     /// `from` without a URL's query, which may hold a secret.

@@ -9,7 +9,9 @@ use lettre::Message;
 use lettre::message::{Mailbox, MultiPart, SinglePart};
 
 use crate::settings::support::Support;
+use ringfort_base::address;
 use ringfort_base::rng;
+use ringfort_base::text;
 use ringfort_config::Config;
 use ringfort_proto::control::settings::MAIL_SERVER;
 use ringfort_proto::secret::Secret;
@@ -83,21 +85,19 @@ pub fn check_login(server: &str, user: &str) -> Result<(), &'static str> {
 
 /// Parses a relay's URL into host, port and security.
 pub fn parse_relay_url(server: &str) -> Option<(String, u16, Security)> {
-    let (security, default_port, rest) = match server.trim_end_matches('/').split_once("://")? {
-        ("smtps", rest) => (Security::Tls, 465, rest),
-        ("smtp", rest) => (Security::StartTls, 587, rest),
-        ("smtp+plain", rest) => (Security::None, 25, rest),
+    let (_, path) = address::split_origin(server)?;
+    if !path.trim_end_matches('/').is_empty() || server.contains('@') {
+        return None;
+    }
+
+    let relay = address::Server::of(server)?;
+    let (security, default_port) = match relay.scheme.as_str() {
+        "smtps" => (Security::Tls, 465),
+        "smtp" => (Security::StartTls, 587),
+        "smtp+plain" => (Security::None, 25),
         _ => return None,
     };
-
-    // A colon inside the brackets of an IPv6 address does not start a port.
-    let (host, port) = match rest.rsplit_once(':') {
-        Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
-        _ => (rest, default_port),
-    };
-
-    let is_host = !host.is_empty() && !host.contains([' ', '/', '?']);
-    is_host.then(|| (host.trim_matches(['[', ']']).to_owned(), port, security))
+    Some((relay.host, relay.port.unwrap_or(default_port), security))
 }
 
 fn mailbox(text: &str) -> Result<Mailbox, MailError> {
@@ -232,18 +232,14 @@ impl MailOptions {
             None => None,
             Some(Password::OfCluster(secret)) => Some(secret.reveal().to_owned()),
             Some(Password::File(file)) => {
-                let text =
-                    std::fs::read_to_string(file).map_err(|source| MailError::PasswordFile {
-                        path: file.clone(),
-                        source,
-                    })?;
-                Some(
-                    text.trim_start_matches('\u{feff}')
-                        .lines()
-                        .next()
-                        .unwrap_or_default()
-                        .to_owned(),
-                )
+                let unreadable = |source| MailError::PasswordFile {
+                    path: file.clone(),
+                    source,
+                };
+                let bytes = std::fs::read(file).map_err(unreadable)?;
+                let text = text::decode(&bytes)
+                    .map_err(|error| unreadable(std::io::Error::other(error)))?;
+                Some(text.lines().next().unwrap_or_default().to_owned())
             }
         })
     }

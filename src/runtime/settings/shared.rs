@@ -238,10 +238,7 @@ impl Configuration {
         let value = if key == MAIL_PASSWORD {
             value.to_owned()
         } else {
-            value
-                .trim_start_matches('\u{feff}')
-                .trim()
-                .replace("\r\n", "\n")
+            ringfort_base::text::trim(value).replace("\r\n", "\n")
         };
         if value.is_empty() {
             return Ok(None);

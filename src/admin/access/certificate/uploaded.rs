@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use super::{Files, InvalidFile, parse};
+use ringfort_base::text;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
@@ -178,14 +179,8 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
         return Err(UploadError::Binary);
     }
 
-    // PEM is ASCII. This drops byte order marks and the zeros of UTF-16.
-    let ascii = |file: &[u8]| {
-        file.iter()
-            .filter(|byte| (1..0x80).contains(*byte))
-            .map(|byte| char::from(*byte))
-            .collect::<String>()
-    };
-    let pem = format!("{}\n{}\n", ascii(certificate).trim(), ascii(key).trim());
+    let [certificate, key] = [certificate, key].map(text::decode_keys);
+    let pem = format!("{}\n{}\n", certificate.trim(), key.trim());
     if pem.len() > ringfort_base::limits::PEM_BYTES_MAX {
         return Err(UploadError::TooLarge);
     }

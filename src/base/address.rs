@@ -1,0 +1,73 @@
+//! Takes URLs apart.
+
+use url::{Host, Url};
+
+/// The server that a URL names. It has no login, path or query, which may hold secrets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Server {
+    /// In lower case.
+    pub scheme: String,
+    /// In lower case. An IPv6 address has no brackets.
+    pub host: String,
+    /// The URL's port, or the default of HTTP or HTTPS.
+    pub port: Option<u16>,
+}
+
+impl Server {
+    pub fn of(url: &str) -> Option<Self> {
+        let url = Url::parse(url).ok()?;
+        let host = match url.host()? {
+            Host::Ipv6(address) => address.to_string(),
+            Host::Ipv4(address) => address.to_string(),
+            Host::Domain(name) => name.to_ascii_lowercase(),
+        };
+
+        Some(Self {
+            scheme: url.scheme().to_owned(),
+            host,
+            port: url.port_or_known_default(),
+        })
+    }
+}
+
+/// Whether a text begins with `http://` or `https://`.
+pub fn is_http(text: &str) -> bool {
+    text.starts_with("https://") || text.starts_with("http://")
+}
+
+/// Splits a URL into its scheme with the authority, and the rest. Unlike a parser, this keeps both
+/// as they were written. That preserves a signature over a query, and gives every release the same
+/// result for a URL in the control state.
+pub fn split_origin(url: &str) -> Option<(&str, &str)> {
+    let (_, rest) = url.split_once("://")?;
+    let path_len = rest.find(['/', '?', '#']).map_or(0, |at| rest.len() - at);
+    url.split_at_checked(url.len() - path_len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Server, split_origin};
+
+    #[test]
+    fn a_server_has_neither_login_nor_path() {
+        for (url, host, port) in [
+            ("https://u:p@ERP.example/a:1", "erp.example", Some(443)),
+            ("http://[::1]:8080?a=b", "::1", Some(8080)),
+            ("smtp+plain://Relay", "relay", None),
+        ] {
+            let server = Server::of(url).unwrap();
+            assert_eq!((server.host.as_str(), server.port), (host, port));
+        }
+        assert_eq!(Server::of("mailto:a@b"), None);
+    }
+
+    #[test]
+    fn an_origin_is_split_off_as_it_was_written() {
+        assert_eq!(
+            split_origin("http://A:80?b='/"),
+            Some(("http://A:80", "?b='/"))
+        );
+        assert_eq!(split_origin("http://a"), Some(("http://a", "")));
+        assert_eq!(split_origin("a/b"), None);
+    }
+}

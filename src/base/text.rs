@@ -1,0 +1,60 @@
+//! Decodes text that people have saved in a file: UTF-8, or UTF-16 with a byte order mark, as
+//! editors and PowerShell write it on Windows.
+
+use std::borrow::Cow;
+
+use encoding_rs::UTF_8;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("it is not text in UTF-8 or UTF-16")]
+pub struct NotText;
+
+/// Returns the text without its byte order mark.
+pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    if is_malformed { Err(NotText) } else { Ok(text) }
+}
+
+/// Like [`decode`], but replaces malformed sequences with U+FFFD.
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
+}
+
+/// Decodes a file of keys or certificates, and trims each line. Pasting indents lines, and joining
+/// two files leaves a byte order mark in the middle.
+pub fn decode_keys(bytes: &[u8]) -> String {
+    let text = decode_lossy(bytes);
+    text.lines().flat_map(|line| [trim(line), "\n"]).collect()
+}
+
+/// Removes whitespace and byte order marks from both ends.
+pub fn trim(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NotText, decode, decode_keys};
+
+    #[test]
+    fn each_encoding_with_a_byte_order_mark_gives_the_same_text() {
+        let marked = "\u{feff}Łódź";
+        let wide = |unit: fn(u16) -> [u8; 2]| Vec::from_iter(marked.encode_utf16().flat_map(unit));
+
+        for bytes in [
+            marked.into(),
+            wide(u16::to_le_bytes),
+            wide(u16::to_be_bytes),
+        ] {
+            assert_eq!(decode(&bytes).as_deref(), Ok("Łódź"));
+        }
+        assert_eq!(decode(b"K\xf6ln"), Err(NotText));
+    }
+
+    #[test]
+    fn joined_files_of_keys_have_clean_lines() {
+        let joined = "\u{feff}one\r\n\u{feff}two\r\n\u{a0} three ";
+
+        assert_eq!(decode_keys(joined.as_bytes()), "one\ntwo\nthree\n");
+    }
+}
