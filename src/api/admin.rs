@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -32,7 +32,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::control::access::check_groups;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -349,7 +349,7 @@ pub async fn put_user(
             }
         }
     };
-    let is_new = Definition::new(node, Resource::User, name)
+    let is_new = NamedDefinition::new(node, Editable::User, name)
         .write(&caller, &parts.headers, change)
         .await?;
     if let Some(groups) = groups {
@@ -379,7 +379,7 @@ pub async fn remove_user(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &USER_PARAM.extract(&uri)?);
-    Definition::new(node, Resource::User, name)
+    NamedDefinition::new(node, Editable::User, name)
         .write(&caller, &headers, |author| async move {
             node.access.remove_user(&author, name).await
         })

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Describe, Routes};
@@ -25,7 +25,7 @@ use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
@@ -195,7 +195,7 @@ pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Proble
         let bucket = node.control.find_bucket(&name).await?;
         Ok(bucket_view(&node, &name, &bucket))
     };
-    Definition::new(&node, Resource::Bucket, &name)
+    NamedDefinition::new(&node, Editable::Bucket, &name)
         .read(view)
         .await
 }
@@ -209,7 +209,7 @@ pub async fn create_or_update(
     let (node, name) = (&node, &BUCKET_PARAM.extract(&parts.uri)?);
     let options = &parse_options(body::document(node, &parts.headers, body).await?)?;
 
-    let is_new = Definition::new(node, Resource::Bucket, name)
+    let is_new = NamedDefinition::new(node, Editable::Bucket, name)
         .write(&caller, &parts.headers, |author| async move {
             node.control
                 .put_bucket(&author, name, options.clone())
@@ -294,7 +294,7 @@ pub async fn remove(
     let (node, name) = (&node, &BUCKET_PARAM.extract(&uri)?);
     let app_buckets = &node.deployments.declared_buckets().await?;
 
-    Definition::new(node, Resource::Bucket, name)
+    NamedDefinition::new(node, Editable::Bucket, name)
         .write(&caller, &headers, |author| async move {
             node.keys.remove_bucket(&author, name, app_buckets).await
         })

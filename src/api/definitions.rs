@@ -12,15 +12,15 @@ use crate::parameter::{self, ParameterType};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::control::State;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 /// The definition that a request names.
-pub(crate) struct Definition<'a> {
+pub(crate) struct NamedDefinition<'a> {
     node: &'a Node,
-    resource: Resource,
+    kind: Editable,
     name: &'a str,
 }
 
@@ -30,13 +30,9 @@ struct Conditions {
     if_none_match: Vec<String>,
 }
 
-impl<'a> Definition<'a> {
-    pub(crate) fn new(node: &'a Node, resource: Resource, name: &'a str) -> Self {
-        Self {
-            node,
-            resource,
-            name,
-        }
+impl<'a> NamedDefinition<'a> {
+    pub(crate) fn new(node: &'a Node, kind: Editable, name: &'a str) -> Self {
+        Self { node, kind, name }
     }
 
     /// Responds with a view, and the ETag of the definition that it shows.
@@ -44,7 +40,7 @@ impl<'a> Definition<'a> {
         &self,
         view: impl Fn() -> F,
     ) -> Result<Response, Problem> {
-        let current_etag = || self.node.control.state().etag(self.resource, self.name);
+        let current_etag = || self.node.control.state().etag(self.kind, self.name);
 
         // The loop repeats only if the definition has changed while the view was built.
         loop {
@@ -83,7 +79,7 @@ impl<'a> Definition<'a> {
     }
 
     fn check(&self, conditions: &Conditions, state: &State) -> Result<(), NodeError> {
-        let etag = state.etag(self.resource, self.name);
+        let etag = state.etag(self.kind, self.name);
         // A proxy that compresses marks the ETag as weak.
         let is_listed = |tags: &[String]| {
             let mut tags = tags.iter().map(|tag| tag.trim_start_matches("W/"));
@@ -91,7 +87,7 @@ impl<'a> Definition<'a> {
                 .is_some_and(|etag| tags.any(|tag| tag == "*" || tag == etag))
         };
 
-        let subject = format!("{} `{}`", self.resource.noun(), self.name.escape_debug());
+        let subject = format!("{} `{}`", self.kind.noun(), self.name.escape_debug());
         let reason = if is_listed(&conditions.if_none_match) {
             format!("there is a {subject} already")
         } else if conditions.if_match.is_empty() || is_listed(&conditions.if_match) {
@@ -106,7 +102,7 @@ impl<'a> Definition<'a> {
 }
 
 impl OperationSpec {
-    /// Describes a route that calls [`Definition::write`].
+    /// Describes a route that calls [`NamedDefinition::write`].
     pub(crate) fn conditional(self) -> Self {
         let tags = ParameterType::Text;
         self.with_parameters(&[

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
@@ -23,8 +23,8 @@ use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
-use ringfort_proto::control::resource::Resource;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::queries::Unanswered;
 
@@ -126,7 +126,7 @@ async fn list(State(node): State<Node>) -> Json<Fleets> {
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let name = fleet_name(&uri)?;
-    Definition::new(&node, Resource::Fleet, &name)
+    NamedDefinition::new(&node, Editable::Fleet, &name)
         .read(|| node.fleets.view(&name))
         .await
 }
@@ -140,7 +140,7 @@ async fn define(
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
-    let is_new = Definition::new(node, Resource::Fleet, name)
+    let is_new = NamedDefinition::new(node, Editable::Fleet, name)
         .write(&caller, &headers, |author| async move {
             node.fleets.put(&author, name, document).await
         })
@@ -161,7 +161,7 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &fleet_name(&uri)?);
-    Definition::new(node, Resource::Fleet, name)
+    NamedDefinition::new(node, Editable::Fleet, name)
         .write(&caller, &headers, |author| async move {
             node.fleets.remove(&author, name).await
         })

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
@@ -21,7 +21,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
@@ -118,7 +118,7 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     node.control.catch_up_if_possible().await;
 
     let key = SETTING_PARAM.extract(&uri)?;
-    Definition::new(&node, Resource::Setting, &key)
+    NamedDefinition::new(&node, Editable::Setting, &key)
         .read(|| node.configuration.view_of(&key))
         .await
 }
@@ -169,7 +169,7 @@ async fn apply_setting(
     value: &str,
 ) -> Result<Json<SettingChanged>, Problem> {
     let key = &SETTING_PARAM.extract(uri)?;
-    let changed = Definition::new(node, Resource::Setting, key)
+    let changed = NamedDefinition::new(node, Editable::Setting, key)
         .write(caller, headers, |author| async move {
             node.configuration.set(&author, &[(key, value)]).await
         })

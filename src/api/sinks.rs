@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
@@ -32,7 +32,7 @@ use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::change_log::sink::Document;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::caller::Caller;
 
 const SINK_PARAM: Param = Param::from_pattern("/v1/sinks/{name}");
@@ -295,7 +295,7 @@ async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = sink_name(&uri)?;
-    Definition::new(&node, Resource::Sink, &name)
+    NamedDefinition::new(&node, Editable::Sink, &name)
         .read(|| node.sinks.view(&name, may_define(&caller)))
         .await
 }
@@ -309,7 +309,7 @@ async fn define(
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
     let (node, name) = (&node, &sink_name(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
-    let defined = Definition::new(node, Resource::Sink, name)
+    let defined = NamedDefinition::new(node, Editable::Sink, name)
         .write(&caller, &headers, |author| async move {
             node.sinks.put(&author, name, document.clone()).await
         })
@@ -339,7 +339,7 @@ async fn remove(
     let (node, name) = (&node, &sink_name(&uri)?);
     check_data(node, &caller, name).await?;
 
-    Definition::new(node, Resource::Sink, name)
+    NamedDefinition::new(node, Editable::Sink, name)
         .write(&caller, &headers, |author| async move {
             let action = SinkAction::Remove { accept_loss };
             node.sinks.act(&author, name, action).await

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -23,7 +23,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 
@@ -132,7 +132,7 @@ async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = source_name(&uri)?;
-    Definition::new(&node, Resource::Source, &name)
+    NamedDefinition::new(&node, Editable::Source, &name)
         .read(|| node.sources.view(&name, may_define(&caller)))
         .await
 }
@@ -146,7 +146,7 @@ async fn define(
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
     let (node, name) = (&node, &source_name(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
-    let is_new = Definition::new(node, Resource::Source, name)
+    let is_new = NamedDefinition::new(node, Editable::Source, name)
         .write(&caller, &headers, |author| async move {
             node.sources.put(&author, name, document.clone()).await
         })
@@ -167,7 +167,7 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &source_name(&uri)?);
-    Definition::new(node, Resource::Source, name)
+    NamedDefinition::new(node, Editable::Source, name)
         .write(&caller, &headers, |author| async move {
             node.sources.act(&author, name, TaskAction::Remove).await
         })

@@ -16,7 +16,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::definitions::Definition;
+use crate::definitions::NamedDefinition;
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
@@ -34,7 +34,7 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, duration_ms};
 use ringfort_proto::tasks::ledger::Outcome;
@@ -302,7 +302,7 @@ pub async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let name = name_in_path(&uri)?;
-    Definition::new(&node, Resource::Task, &name)
+    NamedDefinition::new(&node, Editable::Task, &name)
         .read(|| node.tasks.view(&name, caller.may(Need::Operate)))
         .await
 }
@@ -316,7 +316,7 @@ pub async fn define(
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
-    let is_new = Definition::new(node, Resource::Task, name)
+    let is_new = NamedDefinition::new(node, Editable::Task, name)
         .write(&caller, &headers, |author| async move {
             node.tasks.put(&author, name, document).await
         })
@@ -337,7 +337,7 @@ pub async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (node, name) = (&node, &name_in_path(&uri)?);
-    Definition::new(node, Resource::Task, name)
+    NamedDefinition::new(node, Editable::Task, name)
         .write(&caller, &headers, |author| async move {
             node.tasks.act(&author, name, TaskAction::Remove).await
         })

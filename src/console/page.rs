@@ -38,7 +38,7 @@ use ringfort_observe::alarm::Alarm;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::alarm_code::{Code, Severity};
-use ringfort_proto::control::{self, resource::Resource};
+use ringfort_proto::control::{self, editable::Editable};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -248,8 +248,8 @@ impl Page {
 
     /// The value of a form's `data-version` field. It changes with the resource's secrets, and when
     /// the resource is removed and created again.
-    pub fn hidden_version(&self, resource: Resource, name: &str) -> String {
-        self.state.hidden_version(resource, name)
+    pub fn hidden_version(&self, kind: Editable, name: &str) -> String {
+        self.state.hidden_version(kind, name)
     }
 
     /// Builds the frame that the machine owner of a healthy cluster sees.

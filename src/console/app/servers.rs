@@ -5,7 +5,7 @@ use crate::form::Form;
 use ringfort_apps::servers::Address;
 use ringfort_node::Node;
 use ringfort_proto::app::Server;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -26,7 +26,7 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            form.hidden_version = node.control.state().hidden_version(Resource::Server, name);
+            form.hidden_version = node.control.state().hidden_version(Editable::Server, name);
             if !form.has_path {
                 form.url = server.url;
             }

@@ -20,7 +20,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control;
-use ringfort_proto::control::resource::Resource;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, VALUE_BYTES_MAX};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::cluster::queries::Unanswered;
@@ -95,7 +95,7 @@ impl SettingsForms {
     }
 
     fn hidden_version(&self, setting: &SettingView) -> String {
-        self.state.hidden_version(Resource::Setting, &setting.key)
+        self.state.hidden_version(Editable::Setting, &setting.key)
     }
 
     fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::editable::{Editable, digest};
 use super::fleets::FleetCommand;
-use super::resource::{Resource, digest};
 use super::schemas::SchemaCommand;
 use super::{Command, State};
 use crate::app::AppCommand;
@@ -109,42 +109,42 @@ impl State {
         reason = "no other command replaces a definition"
     )]
     fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
-        let of = |resource, name| digest(&self.definition_digest(resource, name));
+        let of = |kind, name| digest(&self.definition_digest(kind, name));
 
         Some(match command {
             Command::PutBucket { name, .. }
             | Command::RemoveBucket { name }
             | Command::Schema(
                 SchemaCommand::PutMap { name, .. } | SchemaCommand::PutByPrefix { name, .. },
-            ) => of(Resource::Bucket, name),
+            ) => of(Editable::Bucket, name),
             Command::PutUser { name, .. }
             | Command::SetScopes { name, .. }
-            | Command::RemoveUser { name } => of(Resource::User, name),
+            | Command::RemoveUser { name } => of(Editable::User, name),
             // An edit sets the groups before the scopes, so it is refused before it sets either.
             Command::SetGroups { name, .. } => {
-                digest(&(of(Resource::User, name), self.groups_of(name)))
+                digest(&(of(Editable::User, name), self.groups_of(name)))
             }
             Command::Fleet(FleetCommand::Put { name, .. } | FleetCommand::Remove { name }) => {
-                of(Resource::Fleet, name)
+                of(Editable::Fleet, name)
             }
             // This follows the same edit's `Put`, so it cannot depend on the whole definition.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_volume(name))
             }
             Command::Task(TaskCommand::Put { name, .. } | TaskCommand::Remove { name }) => {
-                of(Resource::Task, name)
+                of(Editable::Task, name)
             }
             Command::Source(
                 SourceCommand::Put { name, .. }
                 | SourceCommand::PutTable { name, .. }
                 | SourceCommand::Remove { name },
-            ) => of(Resource::Source, name),
+            ) => of(Editable::Source, name),
             Command::Sink(
                 SinkCommand::Put { name, .. }
                 | SinkCommand::PutAuthorized { name, .. }
                 | SinkCommand::Remove { name },
-            ) => of(Resource::Sink, name),
-            Command::App(AppCommand::SetServer { name, .. }) => of(Resource::Server, name),
+            ) => of(Editable::Sink, name),
+            Command::App(AppCommand::SetServer { name, .. }) => of(Editable::Server, name),
             Command::Document(DocumentCommand::Put { name, .. }) => {
                 let document = self.sections.documents.all.get(name);
                 digest(&document.map(|document| document.last_number()))

@@ -8,8 +8,9 @@ use serde::Serialize;
 use super::State;
 use ringfort_base::{checksum, codec};
 
+/// A kind of definition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resource {
+pub enum Editable {
     Bucket,
     Fleet,
     /// A server that the app calls.
@@ -21,7 +22,7 @@ pub enum Resource {
     User,
 }
 
-impl Resource {
+impl Editable {
     pub fn noun(self) -> &'static str {
         match self {
             Self::Bucket => "bucket",
@@ -38,68 +39,68 @@ impl Resource {
 
 impl State {
     /// The quoted ETag of a definition, or `None` if there is no such resource.
-    pub fn etag(&self, resource: Resource, name: &str) -> Option<String> {
-        let digest = self.definition_digest(resource, name)?;
+    pub fn etag(&self, kind: Editable, name: &str) -> Option<String> {
+        let digest = self.definition_digest(kind, name)?;
         Some(format!("\"{}\"", self.keyed(digest)))
     }
 
     /// Stands in a form for what the form does not show, so that a save detects a change of it.
-    pub fn hidden_version(&self, resource: Resource, name: &str) -> String {
-        self.keyed(self.hidden_digest(resource, name))
+    pub fn hidden_version(&self, kind: Editable, name: &str) -> String {
+        self.keyed(self.hidden_digest(kind, name))
     }
 
     /// Covers all that an operator sets, and not what changes by itself, such as a task's runs.
-    pub(super) fn definition_digest(&self, resource: Resource, name: &str) -> Option<u64> {
+    pub(super) fn definition_digest(&self, kind: Editable, name: &str) -> Option<u64> {
         let sections = &self.sections;
 
-        let visible = match resource {
-            Resource::Bucket => digest(&self.buckets.get(name)?.definition),
-            Resource::Fleet => {
+        let visible = match kind {
+            Editable::Bucket => digest(&self.buckets.get(name)?.definition),
+            Editable::Fleet => {
                 let definition = &sections.fleets.get(name)?.definition;
                 digest(&(definition, self.fleet_volume(name)))
             }
-            Resource::Server => digest(sections.app.servers.get(name)?),
+            Editable::Server => digest(sections.app.servers.get(name)?),
             // A setting that has its default exists too.
-            Resource::Setting => digest(&sections.settings.get(name)),
-            Resource::Sink => {
+            Editable::Setting => digest(&sections.settings.get(name)),
+            Editable::Sink => {
                 let sink = sections.sinks.by_name.get(name)?;
                 digest(&(&sink.definition, Vec::from_iter(sink.feeds.keys())))
             }
-            Resource::Source => {
+            Editable::Source => {
                 let definition = &sections.sources.get(name)?.definition;
                 let schedule = self.tasks.all.get(name).map(|task| &task.definition);
                 digest(&(definition, &definition.table, schedule))
             }
-            Resource::Task => digest(&self.tasks.all.get(name)?.definition),
-            Resource::User => digest(&self.users.get(name)?.scopes),
+            Editable::Task => digest(&self.tasks.all.get(name)?.definition),
+            Editable::User => digest(&self.users.get(name)?.scopes),
         };
-        Some(digest(&(visible, self.hidden_digest(resource, name))))
+        Some(digest(&(visible, self.hidden_digest(kind, name))))
     }
 
     /// Covers a resource's secrets, and what distinguishes it from a removed one of the same name.
-    fn hidden_digest(&self, resource: Resource, name: &str) -> u64 {
+    fn hidden_digest(&self, kind: Editable, name: &str) -> u64 {
         let sections = &self.sections;
         let task_id = self.tasks.all.get(name).map(|task| task.id);
 
-        match resource {
-            Resource::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
-            Resource::Fleet => self.fleet_generation(name),
+        match kind {
+            Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
+            Editable::Fleet => self.fleet_generation(name),
             // The path of a URL may be a secret.
-            Resource::Server => {
+            Editable::Server => {
                 let server = sections.app.servers.get(name);
                 digest(&server.map(|server| (&server.url, &server.secret)))
             }
-            Resource::Setting => digest(&sections.settings.get(name)),
-            Resource::Sink => {
+            Editable::Setting => digest(&sections.settings.get(name)),
+            Editable::Sink => {
                 let secret = sections.sinks.by_name.get(name).map(|sink| &sink.secret);
                 digest(&(secret, sections.sink_authorizations.get(name)))
             }
-            Resource::Source => {
+            Editable::Source => {
                 let secret = sections.sources.get(name).map(|source| &source.secret);
                 digest(&(secret, task_id))
             }
-            Resource::Task => digest(&task_id),
-            Resource::User => digest(&self.users.get(name).map(|user| user.made_ms)),
+            Editable::Task => digest(&task_id),
+            Editable::User => digest(&self.users.get(name).map(|user| user.made_ms)),
         }
     }
 
