@@ -7,7 +7,7 @@ resize   from three nodes to four and back, then `bucket rm`, under load
 history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
 uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
 restore  how soon an app's objects respond during the restore of its readings
-s3       what `tests/run --s3` runs
+s3       what `tests/run --long s3` runs
 """
 
 import argparse

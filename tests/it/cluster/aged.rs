@@ -348,7 +348,7 @@ async fn assert_no_key_is_served(cluster: &Cluster, keys: u64) {
     }
 }
 
-/// These reports take minutes. `tests/run --converge` runs their tests.
+/// These reports take minutes. `tests/run --long converge` runs their tests.
 mod long {
     use super::*;
     use crate::support::disk::{SmallDisk, has_alarm};

@@ -1,6 +1,6 @@
 //! Owners that do not hold the same become equal by themselves, and then nothing more is repaired:
 //! after a partition was lost on one disk, after a node was away and those who knew what it missed
-//! forgot it, after half of all messages was lost. And tombstones go. `tests/run --converge` does
+//! forgot it, after half of all messages was lost. And tombstones go. `tests/run --long converge` does
 //! it with 100 MiB and watches for ten minutes.
 
 use std::ops::ControlFlow;

@@ -698,7 +698,7 @@ async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control
     assert!(audit.contains("recovers from incomplete copies"), "{audit}");
 }
 
-/// The grace for a renamed file takes half a minute. `tests/run --converge` runs its test.
+/// The grace for a renamed file takes half a minute. `tests/run --long converge` runs its test.
 mod long {
     use super::*;
 

@@ -21,7 +21,7 @@ const VICTIM: usize = 2;
 /// Of the node that is asked, and of no other.
 const LOCAL: &str = "?consistency=local";
 
-/// Writes that are acknowledged before each loss. `tests/run --faults` uses the larger number.
+/// Writes that are acknowledged before each loss. `tests/run --long cluster` uses the larger number.
 fn writes() -> usize {
     if is_timed() { 300 } else { 60 }
 }

@@ -1,5 +1,5 @@
 //! What the black box costs: processor time with it and without it, in rounds that take turns.
-//! `tests/run --cost` measures for minutes and holds the figures against what they may be.
+//! `tests/run --long black-box` measures for minutes and holds the figures against what they may be.
 
 use std::path::{Path, PathBuf};
 

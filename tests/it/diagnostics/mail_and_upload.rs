@@ -311,7 +311,7 @@ async fn a_refused_login_pauses_the_queue_until_the_password_is_set() {
 mod long {
     use super::*;
 
-    /// Takes two minutes: `tests/run --mail`.
+    /// Takes two minutes: `tests/run --long mail`.
     #[tokio::test]
     async fn a_large_bundle_passes_a_bad_relay_and_nobody_gets_a_part_twice() {
         let faults = ["refuse", "stall", "hang-up", "slow", "lose"];

@@ -376,7 +376,7 @@ async fn an_outage_is_measured_with_its_cause_and_unseen_time_counts_as_down() {
 mod long {
     use super::*;
 
-    /// `tests/run --problems`.
+    /// `tests/run --long misconfiguration`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn each_problem_alone_is_named_in_a_cluster_and_a_healthy_one_has_no_finding() {
         let alone = [

@@ -1,5 +1,5 @@
 //! What reaches support without an alarm: outcomes, reasons of refusals, changes, and a program's
-//! last output. `tests/run --everyday` shows the lasting changes, which take minutes.
+//! last output. `tests/run --long everyday` shows the lasting changes, which take minutes.
 
 use std::time::Duration;
 

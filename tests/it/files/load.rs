@@ -1,5 +1,5 @@
 //! Large downloads by other people's programs while a machine dies, and many slow ones.
-//! `tests/run --files` raises the sizes.
+//! `tests/run --long files` raises the sizes.
 
 use std::fs;
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Random queries on the airports give what SQLite gives, after updates, deletes, a kill and a
-//! join. The check takes an eighth of the airports and 150 queries; `tests/run --indexes` takes all
+//! join. The check takes an eighth of the airports and 150 queries; `tests/run --long indexes` takes all
 //! and 1,000.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What an index costs and gives on three nodes (`tests/run --indexes`). `RINGFORT_BINARY` names
+//! What an index costs and gives on three nodes (`tests/run --long indexes`). `RINGFORT_BINARY` names
 //! another binary.
 
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! Producers and dying workers on three nodes, under kills, splits and a wrong clock.
-//! `tests/run --queues` sets `RINGFORT_JOBS`.
+//! `tests/run --long queues` sets `RINGFORT_JOBS`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-"""A bucket `b` of S3 in memory, with planted faults. It checks no signature; `tests/run --s3` uses a real server.
+"""A bucket `b` of S3 in memory, with planted faults. It checks no signature; `tests/run --long s3` uses a real server.
 
 Usage: s3_mock.py PORT
   PUT /faults   a list of {"on": OPERATION, "times": N} with `status`, `code`, `region`, `skew_s`, `keep` (bytes), or `cut`

@@ -1,4 +1,4 @@
-//! The long runs of the register (`tests/run --register`): real holders that are frozen or cut off,
+//! The long runs of the register (`tests/run --long register`): real holders that are frozen or cut off,
 //! and a million held ids.
 
 use std::collections::{BTreeMap, BTreeSet};

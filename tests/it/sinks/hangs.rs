@@ -1,5 +1,5 @@
 //! A sink whose receiver accepts connections and never answers. The timeout is 30 s:
-//! `tests/run --hangs`.
+//! `tests/run --long hangs`.
 
 mod long {
     use serde_json::json;

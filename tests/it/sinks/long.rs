@@ -1,4 +1,4 @@
-//! The long runs of sinks (`tests/run --sinks`): a million changes into PostgreSQL under faults,
+//! The long runs of sinks (`tests/run --long sinks`): a million changes into PostgreSQL under faults,
 //! and what a sink costs.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
 //! A source whose server accepts connections and never answers. The timeout is 60 s:
-//! `tests/run --hangs`.
+//! `tests/run --long hangs`.
 
 mod long {
     use serde_json::{Value, json};

@@ -1,5 +1,5 @@
 //! Histories of real nodes under faults are linearizable, and those of a `siblings` bucket are not.
-//! The long runs are part of `tests/run --strong` and `--objects`; `RINGFORT_OPERATIONS` sets their
+//! The long runs are part of `tests/run --long strong` and `objects`; `RINGFORT_OPERATIONS` sets their
 //! length.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Benchmarks of a strong bucket beside etcd (`tests/run --strong rate` and `gap`). Each has three
+//! Benchmarks of a strong bucket beside etcd (`tests/run --long strong rate` and `gap`). Each has three
 //! nodes on this machine. `RINGFORT_BINARY` names another binary, `ROUNDS` and `SECONDS_EACH` set
 //! the length, and `etcd` comes from the `PATH`.
 

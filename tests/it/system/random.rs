@@ -1,5 +1,5 @@
-//! A short run of each mode of the random test in `random/`. `tests/run --random`, `--overlap` and
-//! `--damage` run them for long.
+//! A short run of each mode of the random test in `random/`. `tests/run --long random`, `overlap` and
+//! `damage` run them for long.
 
 use std::process::Command;
 

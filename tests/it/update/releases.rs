@@ -151,7 +151,7 @@ async fn a_bad_release_is_undone_and_its_cause_is_named() {
     assert!(refused.text().contains("not signed"), "{refused:?}");
 }
 
-/// `tests/run --campaign` sets more rounds.
+/// `tests/run --long storage` sets more rounds.
 #[tokio::test]
 async fn a_machine_that_loses_power_at_any_moment_comes_back_with_one_of_both_releases() {
     let rounds: u32 = std::env::var("RINGFORT_KILL_ROUNDS")

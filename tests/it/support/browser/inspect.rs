@@ -4,7 +4,7 @@
 //!
 //! A view is a page in one theme at one width. The check inspects two views of each page, which
 //! cover both themes and both widths. Audits and screenshots are expensive, so it runs axe-core on
-//! one of the two, and takes a screenshot only after a finding. `tests/run --views` audits all four
+//! one of the two, and takes a screenshot only after a finding. `tests/run --long console` audits all four
 //! views and keeps a screenshot of each.
 
 use std::fmt::Write as _;

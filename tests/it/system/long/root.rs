@@ -1,4 +1,4 @@
-//! The example under faults, on machines in network namespaces, over HTTPS (`tests/run --system`).
+//! The example under faults, on machines in network namespaces, over HTTPS (`tests/run --long system`).
 
 use std::collections::BTreeMap;
 use std::fs;
