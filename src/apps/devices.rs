@@ -10,10 +10,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Objects;
+use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
 use ringfort_features::fleets::last_seen::table::{self, ACTIVE_S, Contact, Refusal};
 use ringfort_features::fleets::last_seen::{self, DeviceCounts, FOUND_MAX, LastSeen};
 use ringfort_features::presence::Presence;
+use ringfort_features::presence::view::PresenceState;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
 use ringfort_proto::level::Level;
@@ -76,14 +78,25 @@ pub struct DeviceRow {
     pub id: String,
     /// Null for an object with an alarm whose id no fleet has seen.
     pub fleet: Option<String>,
-    #[schemars(transform = schema::one_of(&["online", "active", "quiet", "blocked", "token_refused", "rate_limited", "not_seen"]))]
-    pub state: String,
+    pub state: DeviceState,
     #[schemars(transform = schema::time)]
     pub last_contact: Option<String>,
     /// The alarms of the app's objects with this id.
     pub alarms: Vec<String>,
     /// Why its alarms or its presence are unknown.
     pub error: Option<String>,
+}
+
+api_enum! {
+    pub enum DeviceState {
+        Online = "online",
+        Active = "active",
+        Quiet = "quiet",
+        Blocked = "blocked",
+        TokenRefused = "token_refused",
+        RateLimited = "rate_limited",
+        NotSeen = "not_seen",
+    }
 }
 
 pub struct Devices {
@@ -339,33 +352,33 @@ impl Devices {
                 .is_ok_and(|it| it.blocked.contains(id))
         });
         let state = match contact {
-            _ if is_blocked => "blocked",
-            None => "not_seen",
+            _ if is_blocked => DeviceState::Blocked,
+            None => DeviceState::NotSeen,
             Some(Contact {
                 refusal: Some(Refusal::Token),
                 ..
-            }) => "token_refused",
+            }) => DeviceState::TokenRefused,
             Some(Contact { at_s, .. })
                 if !table::is_within(active_s, at_s, self.last_seen.now_s()) =>
             {
-                "quiet"
+                DeviceState::Quiet
             }
             // The device was unblocked after this contact, and has not sent a request since.
             Some(Contact {
                 refusal: Some(Refusal::Blocked),
                 ..
-            }) => "quiet",
+            }) => DeviceState::Quiet,
             Some(Contact {
                 refusal: Some(Refusal::RateLimit),
                 ..
-            }) => "rate_limited",
-            Some(_) => "active",
+            }) => DeviceState::RateLimited,
+            Some(_) => DeviceState::Active,
         };
 
         DeviceRow {
             id: id.to_owned(),
             fleet: fleet.map(str::to_owned),
-            state: state.to_owned(),
+            state,
             last_contact: contact.map(|it| time::rfc3339(u64::from(it.at_s) * 1000)),
             alarms: Vec::new(),
             error: None,
@@ -382,7 +395,7 @@ impl Devices {
         let Some(fleet) = &row.fleet else {
             return Ok(());
         };
-        if !matches!(row.state.as_str(), "active" | "quiet") {
+        if !matches!(row.state, DeviceState::Active | DeviceState::Quiet) {
             return Ok(());
         }
 
@@ -397,9 +410,9 @@ impl Devices {
                     .presence
                     .get(&area.bucket, &area.prefix)
                     .await?
-                    .is_some_and(|it| it.state == "present")
+                    .is_some_and(|it| it.state == PresenceState::Present)
             {
-                "online".clone_into(&mut row.state);
+                row.state = DeviceState::Online;
             }
         }
         Ok(())

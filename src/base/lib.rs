@@ -3,6 +3,7 @@
 
 pub mod address;
 pub mod allocator;
+mod api_enum;
 pub mod backoff;
 pub mod busy;
 pub mod cgroup;

@@ -19,7 +19,7 @@ use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::units;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
-use ringfort_cluster::members::{MemberView, state_for_display};
+use ringfort_cluster::members::{MemberView, ServingState};
 use ringfort_cluster::plan::{MemberChange, Removal};
 use ringfort_cluster::ring::{HealthCounts, PauseView, Phases, RingView};
 use ringfort_diagnostics::status::Status;
@@ -168,7 +168,7 @@ pub async fn members(client: &Client, arguments: &MembersArguments, as_json: boo
 }
 
 fn print_members(Members { members }: Members) {
-    let is_local = |it: &MemberView| it.loopback_only && it.serving == "yes";
+    let is_local = |it: &MemberView| it.loopback_only && it.serving == ServingState::Yes;
     let loopback_only_names: Vec<String> = members
         .iter()
         .filter(|it| is_local(it))
@@ -195,9 +195,9 @@ fn print_members(Members { members }: Members) {
         let serving = if is_local(&member) {
             "local".to_owned()
         } else {
-            member.serving
+            member.serving.to_string()
         };
-        let state = state_for_display(&member.state).to_owned();
+        let state = member.state.label().to_owned();
         let (load, rate) = member
             .figures
             .as_ref()

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use hyper::{Method, StatusCode};
 use ringfort_base::exit::Exit;
+use ringfort_features::indexes::IndexState;
 use ringfort_observe::logline::text::one_line;
 use ringfort_proto::control::schemas;
 use ringfort_proto::kv::index::{Definition, Type};
@@ -108,7 +109,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             output::warnings(&index.warnings);
 
             let mut reported_tenths = 0;
-            while !no_wait && index.state != "ready" {
+            while !no_wait && index.state != IndexState::Ready {
                 if let Some(error) = first_build_error(&index) {
                     return Err(Failure::new(
                         Exit::CheckWarned,

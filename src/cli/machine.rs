@@ -14,6 +14,7 @@ use ringfort_api::machine::UploadCertificateRequest;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
+use ringfort_cluster::members::{Liveness, ServingState};
 use ringfort_cluster::restart;
 use ringfort_diagnostics::inside::Inside;
 
@@ -99,5 +100,9 @@ async fn has_restarted(client: &Client, path: &str, since_request: Duration) -> 
     let member = members.iter().find(|member| member.id.0 == inside.node)?;
 
     let is_new = inside.process.uptime_s <= since_request.as_secs();
-    Some(is_new && member.state == "up" && (member.serving == "yes" || member.drain.is_some()))
+    Some(
+        is_new
+            && member.state == Liveness::Up
+            && (member.serving == ServingState::Yes || member.drain.is_some()),
+    )
 }

@@ -209,7 +209,7 @@ fn print_site(site: SiteView) {
             ("calls", calls),
             ("buckets", link.buckets.join(" ")),
             ("direction", link.direction.name().to_owned()),
-            ("state", link.state),
+            ("state", link.state.to_string()),
             ("outgoing", text(link.outgoing.map(backlog))),
             ("incoming", text(link.incoming.map(backlog))),
             ("parked", text((link.parked > 0).then_some(link.parked))),

@@ -14,6 +14,7 @@ use crate::{output, secret};
 use ringfort_api::sources::{SourceApproval, Sources};
 use ringfort_base::exit::Exit;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
+use ringfort_features::task_view::TaskState;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::sources::definition::{Document, Mode};
 use ringfort_proto::sources::state::Counts;
@@ -314,7 +315,7 @@ fn print_sources(Sources { sources }: Sources) {
             source.definition.bucket,
             mode,
             source.schedule,
-            source.state,
+            source.state.to_string(),
             text(last.map(|run| &run.tick)),
             text(source.failure.or(result)),
         ]
@@ -334,7 +335,7 @@ fn print_sources(Sources { sources }: Sources) {
 fn print_source(source: SourceView) {
     let definition = source.definition;
     let node_suffix = text(source.running_on.map(|node| format!(" on {node}")));
-    let pause_suffix = if source.paused && source.state != "paused" {
+    let pause_suffix = if source.paused && source.state != TaskState::Paused {
         ", then paused"
     } else {
         ""
@@ -395,7 +396,7 @@ fn print_source(source: SourceView) {
         let remarks = run.remarks();
         [
             run.tick,
-            run.outcome,
+            run.outcome.to_string(),
             run.by,
             added,
             changed,

@@ -17,7 +17,7 @@ use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::lasting;
 use ringfort_base::{release, units};
-use ringfort_cluster::members::{MemberView, state_for_display};
+use ringfort_cluster::members::{MemberView, ServingState};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::history::trends::view::Impact;
 use ringfort_diagnostics::status::Status;
@@ -166,13 +166,13 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
     .map(str::to_owned)
     .to_vec();
     let row = |machine: &MemberView| {
-        let is_reachable = matches!(machine.state.as_str(), "up" | "suspect");
+        let is_reachable = machine.state.is_running();
         let figures = if is_reachable {
             machine.figures.as_ref()
         } else {
             None
         };
-        let serving = if is_reachable && machine.serving != "yes" {
+        let serving = if is_reachable && machine.serving != ServingState::Yes {
             format!(", {}", machine.serving)
         } else {
             String::new()
@@ -186,7 +186,7 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
 
         vec![
             machine.name.clone(),
-            format!("{} {duration}{serving}", state_for_display(&machine.state)),
+            format!("{} {duration}{serving}", machine.state.label()),
             shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
             shown(figures.map(|it| format!("{} %", it.load))),
             shown(figures.map(|it| units::size(it.disk_free))),

@@ -10,6 +10,7 @@ use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, transfer};
 use ringfort_api::tasks::{Programs, Tasks};
+use ringfort_features::task_view::TaskState;
 use ringfort_features::task_view::{RunView, TaskView};
 use ringfort_features::tasks::ledger::RunsView;
 use ringfort_features::tasks::view::ProgramView;
@@ -215,7 +216,7 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
                 [
                     program.name,
                     program.node,
-                    program.state,
+                    program.state.to_string(),
                     last_heartbeat,
                     program.patience,
                     program.tasks.join(", "),
@@ -252,7 +253,7 @@ fn print_tasks(Tasks { tasks }: Tasks) {
         [
             task.name,
             task.schedule,
-            task.state,
+            task.state.to_string(),
             by,
             text(task.next),
             text(tick),
@@ -293,10 +294,10 @@ fn print_task(task: TaskView) {
             .join(", ")
     };
 
-    let state = if task.paused && task.state != "paused" {
+    let state = if task.paused && task.state != TaskState::Paused {
         format!("{}, then paused", task.state)
     } else {
-        task.state
+        task.state.to_string()
     };
     let mut lines = vec![
         ("name", task.name),

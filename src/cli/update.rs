@@ -13,10 +13,12 @@ use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
 use crate::table::{print_fields, text};
+use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{RolloutView, UpdateView};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
+use ringfort_cluster::members::Liveness;
 use ringfort_net::client::full_body;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::{Channel, Vendor};
@@ -100,7 +102,7 @@ pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -
 
     if read::<UpdateView>(&view)?
         .update
-        .is_some_and(|it| it.state == "stopped")
+        .is_some_and(|it| it.state == RolloutState::Stopped)
     {
         return Err(Failure::new(
             Exit::CheckFailed,
@@ -211,7 +213,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     let mut failed_polls = 0;
     while let Some(update) = read::<UpdateView>(&view)?
         .update
-        .filter(|it| matches!(&*it.state, "going" | "waiting"))
+        .filter(|it| matches!(it.state, RolloutState::Running | RolloutState::Waiting))
     {
         let steps = update
             .machines
@@ -221,7 +223,7 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
         let restarts = update
             .machines
             .iter()
-            .any(|machine| machine.state == "restarting");
+            .any(|machine| machine.state == MachineState::Restarting);
         let waits_for = if restarts {
             None
         } else {
@@ -261,12 +263,12 @@ async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<S
     let is_down = |name: &&str| {
         members
             .iter()
-            .any(|it| it.name == *name && matches!(&*it.state, "down" | "gone"))
+            .any(|it| it.name == *name && matches!(it.state, Liveness::Down | Liveness::Gone))
     };
     let left: Vec<&str> = update
         .machines
         .iter()
-        .filter(|it| it.state != "updated")
+        .filter(|it| it.state != MachineState::Updated)
         .map(|it| &*it.name)
         .collect();
     left.iter().all(is_down).then(|| left.join(", "))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::api_enum;
 use ringfort_base::tick::Ticks;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use schemars::JsonSchema;
@@ -58,18 +59,14 @@ pub struct MemberView {
     pub name: String,
     pub zone: String,
     pub weight: u32,
-    /// The node's state as the reporting node sees it: `up`, `suspect`, `down`, `leaving` or
-    /// `gone`.
-    #[schemars(transform = schema::one_of(&["up", "suspect", "down", "leaving", "gone"]))]
-    pub state: String,
+    /// The node's state as the reporting node sees it.
+    pub state: Liveness,
     /// The node's membership: `joining`, `member`, `leaving` or `removed`.
     pub part: MemberState,
-    /// Whether the node serves requests: `yes`, `draining`, `recovering` or `no`.
-    #[schemars(transform = schema::one_of(&["yes", "draining", "recovering", "no"]))]
-    pub serving: String,
-    /// The state of the reporting node's connections to the node: `good`, `broken` or `unknown`.
-    #[schemars(transform = schema::one_of(&["good", "broken", "unknown"]))]
-    pub link: String,
+    /// Whether the node serves requests.
+    pub serving: ServingState,
+    /// The state of the reporting node's connections to the node.
+    pub link: PeerLink,
     pub release: String,
     /// When the reporting node noticed that state. This is never before the reporting node's own
     /// start, because gossip carries no uptime.
@@ -95,6 +92,34 @@ pub struct MemberView {
     /// Whether the node is `down` only because it was admitted a moment ago.
     #[serde(skip)]
     pub is_arriving: bool,
+}
+
+api_enum! {
+    pub enum Liveness {
+        Up = "up",
+        Suspect = "suspect",
+        Down = "down",
+        /// The node has announced its stop.
+        Stopping = "leaving",
+        Gone = "gone",
+    }
+}
+
+api_enum! {
+    pub enum ServingState {
+        Yes = "yes",
+        Draining = "draining",
+        Recovering = "recovering",
+        No = "no",
+    }
+}
+
+api_enum! {
+    pub enum PeerLink {
+        Good = "good",
+        Broken = "broken",
+        Unknown = "unknown",
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -217,7 +242,7 @@ impl Membership {
         let changes = status_history.get(&node).into_iter().flatten().rev();
         changes
             .map(|change| PastView {
-                state: status_name(change.status),
+                state: change.status.into(),
                 reason: change.reason.describe(),
                 since: change.at.rfc3339(),
             })
@@ -272,23 +297,23 @@ impl Membership {
             |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
         let (state, since, reason) = match seen {
             _ if is_me => (
-                "up",
+                Liveness::Up,
                 (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
                 "it answers you".to_owned(),
             ),
             Some(seen) => (
-                status_name(seen.status),
+                seen.status.into(),
                 to_rfc3339(seen.since_ms),
                 self.exits.why_down(id, seen),
             ),
             None => (
-                "down",
+                Liveness::Down,
                 time::rfc3339(member.admitted_ms),
                 "it was not heard yet".to_owned(),
             ),
         };
 
-        let waiting_reason = if state == "up" && member.state == MemberState::Joining {
+        let waiting_reason = if state == Liveness::Up && member.state == MemberState::Joining {
             self.waiting_reason(id)
         } else {
             None
@@ -302,10 +327,10 @@ impl Membership {
             seen.map_or(Serving::No, serving_of)
         };
         let link = match seen.map(|seen| seen.link) {
-            _ if is_me => "good",
-            Some(Link::Good) => "good",
-            Some(Link::Broken) => "broken",
-            Some(Link::Unknown) | None => "unknown",
+            _ if is_me => PeerLink::Good,
+            Some(Link::Good) => PeerLink::Good,
+            Some(Link::Broken) => PeerLink::Broken,
+            Some(Link::Unknown) | None => PeerLink::Unknown,
         };
 
         MemberView {
@@ -313,10 +338,11 @@ impl Membership {
             name: member.name.clone(),
             zone: member.zone.clone(),
             weight: member.weight,
-            state: state.to_owned(),
+            is_arriving: state == Liveness::Down && self.cluster.arriving().contains(&id),
+            state,
             part: member.state,
-            serving: serving_name(serving).to_owned(),
-            link: link.to_owned(),
+            serving: serving.into(),
+            link,
             release: news.map_or_else(|| member.release.clone(), |news| news.release),
             since,
             reason,
@@ -336,7 +362,6 @@ impl Membership {
                 stored: report.disk.stored,
             }),
             waits,
-            is_arriving: state == "down" && self.cluster.arriving().contains(&id),
         }
     }
 
@@ -384,7 +409,7 @@ impl Subsystem for Membership {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PastView {
     /// `up`, `suspect`, `down`, `leaving` or `gone`.
-    pub state: &'static str,
+    pub state: Liveness,
     /// A phrase to follow the node's name.
     pub reason: &'static str,
     pub since: String,
@@ -398,22 +423,31 @@ pub struct StatusChange {
     at: WallTime,
 }
 
-fn status_name(status: Status) -> &'static str {
-    match status {
-        Status::Up => "up",
-        Status::Suspect => "suspect",
-        Status::Down => "down",
-        Status::Leaving => "leaving",
-        Status::Gone => "gone",
+impl From<Status> for Liveness {
+    fn from(status: Status) -> Self {
+        match status {
+            Status::Up => Self::Up,
+            Status::Suspect => Self::Suspect,
+            Status::Down => Self::Down,
+            Status::Leaving => Self::Stopping,
+            Status::Gone => Self::Gone,
+        }
     }
 }
 
-/// Translates an API `state` for display. In the API `leaving` means that the machine announced its
-/// stop, but people read it as leaving the cluster.
-pub fn state_for_display(state: &str) -> &str {
-    match state {
-        "leaving" | "gone" => "stopped",
-        other => other,
+impl Liveness {
+    /// A suspect node counts as running, because it may still respond.
+    pub fn is_running(&self) -> bool {
+        matches!(self, Self::Up | Self::Suspect)
+    }
+
+    /// The word for people, who would read the API's `leaving` as leaving the cluster.
+    pub fn label(&self) -> &str {
+        if matches!(self, Self::Stopping | Self::Gone) {
+            "stopped"
+        } else {
+            self.name()
+        }
     }
 }
 
@@ -427,12 +461,14 @@ fn serving_of(seen: &PeerState) -> Serving {
     }
 }
 
-fn serving_name(serving: Serving) -> &'static str {
-    match serving {
-        Serving::Yes => "yes",
-        Serving::Draining => "draining",
-        Serving::Recovering => "recovering",
-        Serving::No => "no",
+impl From<Serving> for ServingState {
+    fn from(serving: Serving) -> Self {
+        match serving {
+            Serving::Yes => Self::Yes,
+            Serving::Draining => Self::Draining,
+            Serving::Recovering => Self::Recovering,
+            Serving::No => Self::No,
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use axum::http::Uri;
 
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::{data, show};
+use ringfort_apps::devices::DeviceState;
 use ringfort_apps::devices::{DeviceList, DeviceQuery, DeviceRow, Filter};
 use ringfort_base::units;
 use ringfort_features::fleets::last_seen::DeviceCounts;
@@ -87,14 +88,14 @@ pub fn count(counts: &DeviceCounts, number: u64) -> String {
 
 /// The style and the label of a device's state.
 pub fn state(device: &DeviceRow) -> (&'static str, &'static str) {
-    match device.state.as_str() {
-        "online" => ("ok", "Online"),
-        "active" => ("ok", "Active"),
-        "quiet" => ("info", "Quiet"),
-        "blocked" => ("bad", "Blocked"),
-        "token_refused" => ("bad", "Token refused"),
-        "rate_limited" => ("warn", "Rate limited"),
-        _ => ("info", "Not seen"),
+    match device.state {
+        DeviceState::Online => ("ok", "Online"),
+        DeviceState::Active => ("ok", "Active"),
+        DeviceState::Quiet => ("info", "Quiet"),
+        DeviceState::Blocked => ("bad", "Blocked"),
+        DeviceState::TokenRefused => ("bad", "Token refused"),
+        DeviceState::RateLimited => ("warn", "Rate limited"),
+        DeviceState::NotSeen | DeviceState::Newer(_) => ("info", "Not seen"),
     }
 }
 

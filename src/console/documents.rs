@@ -11,6 +11,7 @@ use crate::form::{Form, stale};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
 use ringfort_base::sort;
+use ringfort_features::documents::view::VersionState;
 use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_features::documents::{VersionOptions, content, need_to_change};
 use ringfort_http::path::Param;
@@ -289,7 +290,7 @@ impl DocumentPage {
             && self
                 .chosen
                 .as_ref()
-                .is_none_or(|chosen| chosen.state == "current")
+                .is_none_or(|chosen| chosen.state == VersionState::Current)
     }
 
     /// The first staged version that saving the editor does not replace.
@@ -301,9 +302,9 @@ impl DocumentPage {
 
     /// Saving a past or cancelled version puts its text in force, so the page calls that a restore.
     fn shows_old_version(&self) -> bool {
-        self.chosen
-            .as_ref()
-            .is_some_and(|chosen| !["current", "staged"].contains(&chosen.state.as_str()))
+        self.chosen.as_ref().is_some_and(|chosen| {
+            !matches!(chosen.state, VersionState::Current | VersionState::Staged)
+        })
     }
 
     async fn read(
@@ -378,7 +379,7 @@ impl DocumentPage {
             let staged = self
                 .chosen
                 .as_ref()
-                .filter(|chosen| chosen.state == "staged");
+                .filter(|chosen| chosen.state == VersionState::Staged);
             self.editor = Editor {
                 from: staged.map(|staged| staged.from.clone()).unwrap_or_default(),
                 has_crlf: text.contains("\r\n"),

@@ -14,7 +14,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_cluster::join::Invitation;
-use ringfort_cluster::members::{DrainView, FiguresView, MemberView, state_for_display};
+use ringfort_cluster::members::{
+    DrainView, FiguresView, Liveness, MemberView, PeerLink, ServingState,
+};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
@@ -224,56 +226,57 @@ pub struct MemberRow {
 
 /// Returns the indicator for a machine's membership state.
 pub fn state(member: &MemberView) -> Light {
-    let (kind, icon, word) = match (member.state.as_str(), member.part) {
+    let (kind, icon, word) = match (&member.state, member.part) {
         _ if member.is_arriving => ("", "clock", "joining"),
-        ("up", MemberState::Leaving) => ("warn", "clock", "leaving"),
-        ("up", MemberState::Joining) if member.waits => ("", "clock", "waiting"),
-        ("up", MemberState::Joining) => ("", "clock", "joining"),
-        ("up", _) => ("ok", "ok", "up"),
-        ("suspect", _) => ("warn", "warn", "not answering"),
-        ("leaving", _) => ("warn", "clock", "stopped"),
-        ("gone", _) => ("bad", "bad", "stopped"),
+        (Liveness::Up, MemberState::Leaving) => ("warn", "clock", "leaving"),
+        (Liveness::Up, MemberState::Joining) if member.waits => ("", "clock", "waiting"),
+        (Liveness::Up, MemberState::Joining) => ("", "clock", "joining"),
+        (Liveness::Up, _) => ("ok", "ok", "up"),
+        (Liveness::Suspect, _) => ("warn", "warn", "not answering"),
+        (Liveness::Stopping, _) => ("warn", "clock", "stopped"),
+        (Liveness::Gone, _) => ("bad", "bad", "stopped"),
         _ => ("bad", "bad", "down"),
     };
     Light { kind, icon, word }
 }
 
 /// Returns the label of an earlier state, in the same terms as [`state`].
-pub fn past_state(state: &str) -> &str {
-    match state {
-        "suspect" => "not answering",
-        other => state_for_display(other),
+pub fn past_state(state: &Liveness) -> &str {
+    if *state == Liveness::Suspect {
+        "not answering"
+    } else {
+        state.label()
     }
 }
 
 /// Returns the indicator for this node's connection to a machine.
 pub fn link(member: &MemberView) -> Light {
-    let (kind, icon, word) = match member.link.as_str() {
-        "good" => ("ok", "ok", "connected"),
-        "broken" if !member.is_arriving => ("bad", "bad", "not connected"),
-        _ => ("", "clock", "connecting"),
+    let (kind, icon, word) = match member.link {
+        PeerLink::Good => ("ok", "ok", "connected"),
+        PeerLink::Broken if !member.is_arriving => ("bad", "bad", "not connected"),
+        PeerLink::Broken | PeerLink::Unknown | PeerLink::Newer(_) => ("", "clock", "connecting"),
     };
     Light { kind, icon, word }
 }
 
 /// Returns the indicator for whether a machine serves devices.
 pub fn serving(member: &MemberView) -> Light {
-    let (kind, icon, word) = match member.serving.as_str() {
+    let (kind, icon, word) = match member.serving {
         _ if member.is_arriving => ("", "clock", "starting"),
         // The last report of a machine that is down no longer applies.
         _ if !is_running(member) => ("bad", "bad", "not serving"),
-        "yes" if member.loopback_only => ("", "lock", "local access only"),
-        "yes" => ("ok", "ok", "serving"),
-        "draining" => ("warn", "pause", "draining"),
-        "recovering" => ("warn", "clock", "recovering"),
-        _ => ("bad", "bad", "not serving"),
+        ServingState::Yes if member.loopback_only => ("", "lock", "local access only"),
+        ServingState::Yes => ("ok", "ok", "serving"),
+        ServingState::Draining => ("warn", "pause", "draining"),
+        ServingState::Recovering => ("warn", "clock", "recovering"),
+        ServingState::No | ServingState::Newer(_) => ("bad", "bad", "not serving"),
     };
     Light { kind, icon, word }
 }
 
 /// Explains a machine's state in one sentence.
 pub fn explanation(member: &MemberView) -> String {
-    if member.part == MemberState::Leaving && member.state == "up" {
+    if member.part == MemberState::Leaving && member.state == Liveness::Up {
         return "It leaves once the other machines have its data.".to_owned();
     }
     format!(
@@ -291,9 +294,8 @@ pub fn drain(member: &MemberView) -> Option<DrainView> {
     }
 }
 
-/// Whether a machine counts as running. A suspect one does, because it may still respond.
 pub fn is_running(member: &MemberView) -> bool {
-    matches!(member.state.as_str(), "up" | "suspect")
+    member.state.is_running()
 }
 
 /// Whether a disk has less than `DISK_LOW_PERCENT` of its space free.
@@ -332,7 +334,7 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
             || !is_healthy(state)
             || !is_healthy(link)
             || !is_healthy(serving),
-        is_loopback_only: member.serving == "yes" && member.loopback_only,
+        is_loopback_only: member.serving == ServingState::Yes && member.loopback_only,
         is_reachable: member.url.is_some() && !member.loopback_only,
         waits: member
             .waits

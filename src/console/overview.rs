@@ -6,6 +6,7 @@ use std::time::Duration;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
+use ringfort_admin::update::view::RolloutState;
 use ringfort_admin::update::view::RolloutView;
 use ringfort_diagnostics::history::availability::AvailabilityView;
 
@@ -238,7 +239,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
             .updates
             .view()
             .update
-            .filter(|update| !update.is_preview && update.state != "finished"),
+            .filter(|update| !update.is_preview && update.state != RolloutState::Finished),
         loopback_only: node.addresses.is_loopback_only(),
         redundancy_advice: (survives.machines == 0 && !lacks_quorum)
             .then(|| (show::sentence(&survives.next), survives.page)),
@@ -333,11 +334,13 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
 }
 
 fn describe_update(update: &RolloutView) -> String {
-    let state = match update.state.as_str() {
-        "going" => "is running",
-        "waiting" => "is paused",
-        "stopped" => "has stopped",
-        _ => "waits for you to finish it",
+    let state = match update.state {
+        RolloutState::Running => "is running",
+        RolloutState::Waiting => "is paused",
+        RolloutState::Stopped => "has stopped",
+        RolloutState::Complete | RolloutState::Finished | RolloutState::Newer(_) => {
+            "waits for you to finish it"
+        }
     };
     let kind = if update.is_rollback {
         "rollback"

@@ -16,6 +16,7 @@ use crate::{page, show};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
 use ringfort_diagnostics::history::series::Range;
+use ringfort_features::sinks::view::SinkState;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{
     EventSelection, Listing, SinkAction, SinkOrder, check_name, may_define,
@@ -400,14 +401,14 @@ async fn apply_action(
 
 /// Returns the icon and the label for the state of a sink.
 fn state(sink: &SinkView) -> (&'static str, &'static str) {
-    match sink.state.as_str() {
-        "paused" => ("pause", "Paused"),
-        "failing" => ("bad", "Failing"),
-        "copying" => ("play", "Copying"),
-        "sending" if sink.definition.to == PULL => ("clock", "Waits for a consumer"),
-        "sending" => ("play", "Sending"),
+    match sink.state {
+        SinkState::Paused => ("pause", "Paused"),
+        SinkState::Failing => ("bad", "Failing"),
+        SinkState::Copying => ("play", "Copying"),
+        SinkState::Sending if sink.definition.to == PULL => ("clock", "Waits for a consumer"),
+        SinkState::Sending => ("play", "Sending"),
         _ if sink.parked > 0 => ("warn", "Has parked events"),
-        _ => ("ok", "Up to date"),
+        SinkState::Idle | SinkState::Newer(_) => ("ok", "Up to date"),
     }
 }
 

@@ -7,6 +7,7 @@ use axum::http::Uri;
 use crate::form;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
+use ringfort_features::site::view::LinkState;
 use ringfort_features::site::view::{
     Comparison, InviteRequest, Invited, LinkRequest, LinkView, SiteView,
 };
@@ -138,12 +139,12 @@ pub async fn remove(State(node): State<Node>, visit: Visit, form: Form) -> Answe
 
 /// Returns the icon and the label for the state of a link.
 fn state(link: &LinkView) -> (&'static str, &'static str) {
-    match link.state.as_str() {
-        "failing" => ("bad", "The link fails"),
-        "connecting" => ("clock", "Connecting"),
-        "copying" => ("play", "Copying the buckets"),
-        "sending" => ("play", "Changes are on their way"),
-        _ => ("ok", "No change waits"),
+    match link.state {
+        LinkState::Failing => ("bad", "The link fails"),
+        LinkState::Connecting => ("clock", "Connecting"),
+        LinkState::Copying => ("play", "Copying the buckets"),
+        LinkState::Sending => ("play", "Changes are on their way"),
+        LinkState::Idle | LinkState::Newer(_) => ("ok", "No change waits"),
     }
 }
 

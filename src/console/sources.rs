@@ -14,8 +14,10 @@ use crate::page::Refused;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_features::sources::may_define;
+use ringfort_features::sources::view::SourceOutcome;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
 use ringfort_features::task_action::TaskAction;
+use ringfort_features::task_view::TaskState;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
@@ -237,21 +239,21 @@ pub async fn act(
 
 /// Returns the icon and the label for the state of a source.
 fn state(source: &SourceView) -> (&'static str, &'static str) {
-    match source.state.as_str() {
-        "running" => ("play", "Running"),
-        "paused" => ("pause", "Paused"),
+    match source.state {
+        TaskState::Running => ("play", "Running"),
+        TaskState::Paused => ("pause", "Paused"),
         _ if source.held.is_some() => ("warn", "Holds a file back"),
         _ if source.failure.is_some() => ("bad", "Failing"),
-        "retrying" => ("warn", "Waits for another try"),
-        "due" => ("clock", "Due"),
-        _ => ("clock", "Scheduled"),
+        TaskState::Retrying => ("warn", "Waits for another try"),
+        TaskState::Due => ("clock", "Due"),
+        TaskState::Idle | TaskState::Newer(_) => ("clock", "Scheduled"),
     }
 }
 
 fn icon(run: &SourceRunView) -> &'static str {
-    match run.outcome.as_str() {
-        "ok" => "ok",
-        "failed" => "bad",
-        _ => "warn",
+    match run.outcome {
+        SourceOutcome::Ok => "ok",
+        SourceOutcome::Failed => "bad",
+        SourceOutcome::Missed | SourceOutcome::Newer(_) => "warn",
     }
 }

@@ -11,8 +11,10 @@ use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_features::task_action::TaskAction;
+use ringfort_features::task_view::{RunOutcome, TaskState};
 use ringfort_features::task_view::{RunView, TaskView};
 use ringfort_features::tasks::ledger::RunsView;
+use ringfort_features::tasks::view::ProgramState;
 use ringfort_features::tasks::view::ProgramView;
 use ringfort_http::path::Param;
 use ringfort_http::query::Query;
@@ -177,21 +179,21 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 /// Returns the icon and the label for the state of a task.
 fn state(task: &TaskView) -> (&'static str, &'static str) {
-    match task.state.as_str() {
-        "running" => ("play", "Running"),
-        "retrying" => ("warn", "Waits for another try"),
-        "paused" => ("pause", "Paused"),
-        "due" if task.definition.call.is_some() => ("clock", "Due"),
-        "idle" if !task.definition.always => ("clock", "Scheduled"),
-        _ => ("warn", "Waits for a program"),
+    match task.state {
+        TaskState::Running => ("play", "Running"),
+        TaskState::Retrying => ("warn", "Waits for another try"),
+        TaskState::Paused => ("pause", "Paused"),
+        TaskState::Due if task.definition.call.is_some() => ("clock", "Due"),
+        TaskState::Idle if !task.definition.always => ("clock", "Scheduled"),
+        TaskState::Due | TaskState::Idle | TaskState::Newer(_) => ("warn", "Waits for a program"),
     }
 }
 
 fn icon(run: &RunView) -> &'static str {
-    match run.outcome.as_deref() {
-        Some("ok") => "ok",
-        Some("failed") => "bad",
-        Some("skipped") => "info",
+    match run.outcome {
+        Some(RunOutcome::Ok) => "ok",
+        Some(RunOutcome::Failed) => "bad",
+        Some(RunOutcome::Skipped) => "info",
         _ => "warn",
     }
 }

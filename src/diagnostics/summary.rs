@@ -342,7 +342,7 @@ impl Summaries {
             last_backup: last_backup_ms.map(time::rfc3339),
             update: update.map(|update| UpdateSummary {
                 release: update.release,
-                state: update.state,
+                state: update.state.to_string(),
             }),
         }
     }

@@ -7,6 +7,7 @@ mod trial;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ringfort_base::api_enum;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{ANSWER_BUDGET, PARTITIONS};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -24,7 +25,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use ringfort_base::schema;
 use ringfort_kv::Keys;
 use ringfort_kv::list::here::has_moved;
 use ringfort_kv::list::{Bounds, Range};
@@ -61,8 +61,7 @@ pub struct IndexView {
     #[serde(flatten)]
     pub definition: Definition,
     /// `ready` once each machine that responds has built the index, and `building` until then.
-    #[schemars(transform = schema::one_of(&["ready", "building"]))]
-    pub state: String,
+    pub state: IndexState,
     /// The progress of the slowest machine that responds.
     pub percent: usize,
     pub machines: Vec<MachineView>,
@@ -70,6 +69,13 @@ pub struct IndexView {
     /// that defines the index.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+api_enum! {
+    pub enum IndexState {
+        Ready = "ready",
+        Building = "building",
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -267,11 +273,15 @@ impl Indexes {
                 .filter_map(|machine| machine.percent)
                 .min()
                 .unwrap_or(0);
-            let state = if percent == 100 { "ready" } else { "building" };
+            let state = if percent == 100 {
+                IndexState::Ready
+            } else {
+                IndexState::Building
+            };
             IndexView {
                 name: name.clone(),
                 definition: definition.clone(),
-                state: state.to_owned(),
+                state,
                 percent,
                 machines,
                 warnings: Vec::new(),

@@ -4,6 +4,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
 use ringfort_proto::tasks::definition::{Document, On};
 use ringfort_proto::tasks::ledger::{Row, Try};
@@ -18,9 +19,7 @@ pub struct TaskView {
     pub definition: Document,
     /// The schedule as readable text.
     pub schedule: String,
-    /// `running`, `retrying`, `due`, `paused` or `idle`.
-    #[schemars(transform = schema::one_of(&["running", "retrying", "due", "paused", "idle"]))]
-    pub state: String,
+    pub state: TaskState,
     pub paused: bool,
     /// The next tick.
     #[schemars(transform = schema::time)]
@@ -29,6 +28,16 @@ pub struct TaskView {
     pub run: Option<RunView>,
     /// The latest row of the task's ledger.
     pub last: Option<RunView>,
+}
+
+api_enum! {
+    pub enum TaskState {
+        Running = "running",
+        Retrying = "retrying",
+        Due = "due",
+        Paused = "paused",
+        Idle = "idle",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -53,13 +62,22 @@ pub struct RunView {
     pub ended: Option<String>,
     pub took_ms: Option<u64>,
     /// How the run ended. Null while it is under way.
-    #[schemars(transform = schema::one_of(&["ok", "failed", "unknown", "missed", "skipped"]))]
-    pub outcome: Option<String>,
+    pub outcome: Option<RunOutcome>,
     pub note: String,
     /// The last output of a command under `ringfort alone`. Only in the ledger, and only with the
     /// scope `data`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<String>,
+}
+
+api_enum! {
+    pub enum RunOutcome {
+        Ok = "ok",
+        Failed = "failed",
+        Unknown = "unknown",
+        Missed = "missed",
+        Skipped = "skipped",
+    }
 }
 
 impl RunView {
@@ -111,7 +129,7 @@ impl RunView {
                 .last_try
                 .as_ref()
                 .map(|it| row.end.at_ms.saturating_sub(it.began_ms)),
-            outcome: Some(row.end.outcome.name().to_owned()),
+            outcome: Some(RunOutcome::from_name(row.end.outcome.name())),
             note: row.end.note_and_output().0.to_owned(),
             ..begun
         }
@@ -119,7 +137,7 @@ impl RunView {
 
     /// The outcome as text, such as `missed, 23 ticks`.
     pub fn result(&self) -> String {
-        let outcome = self.outcome.as_deref().unwrap_or("running");
+        let outcome = self.outcome.as_ref().map_or("running", RunOutcome::name);
         if self.ticks > 1 {
             format!("{outcome}, {} ticks", self.ticks)
         } else {
@@ -168,15 +186,15 @@ impl TaskView {
         let state = match &task.run {
             Some(Run {
                 current: Some(_), ..
-            }) => "running",
-            Some(_) => "retrying",
+            }) => TaskState::Running,
+            Some(_) => TaskState::Retrying,
             None if task.requested_ms().is_some()
                 || next_ms.is_some_and(|next_ms| next_ms <= now_ms) =>
             {
-                "due"
+                TaskState::Due
             }
-            None if *paused => "paused",
-            None => "idle",
+            None if *paused => TaskState::Paused,
+            None => TaskState::Idle,
         };
         let call = if may_operate {
             definition.call.as_deref()
@@ -195,7 +213,7 @@ impl TaskView {
                 ..definition.document()
             },
             schedule: format!("{}{each}", definition.schedule),
-            state: state.to_owned(),
+            state,
             paused: *paused,
             next: next_ms.map(tick_text),
             run: task.run.as_ref().map(RunView::of_run),

@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::update::Updates;
+use ringfort_base::api_enum;
 use ringfort_base::limits::PROBATION;
 use ringfort_base::{release, schema, time};
 use ringfort_proto::control::State;
@@ -47,9 +48,7 @@ pub struct RolloutView {
     /// The release was only checked. `resume` begins the update, and `cancel` changes nothing.
     #[serde(default)]
     pub is_preview: bool,
-    /// `waiting`, `going`, `stopped`, `complete` or `finished`.
-    #[schemars(transform = schema::one_of(&["waiting", "going", "stopped", "complete", "finished"]))]
-    pub state: String,
+    pub state: RolloutState,
     /// A phrase that names what the next machine waits for.
     pub waits_for: Option<String>,
     /// The estimated time until all machines are updated.
@@ -58,19 +57,37 @@ pub struct RolloutView {
     pub machines: Vec<MachineView>,
 }
 
+api_enum! {
+    pub enum RolloutState {
+        Waiting = "waiting",
+        Running = "going",
+        Stopped = "stopped",
+        Complete = "complete",
+        Finished = "finished",
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineView {
     pub id: u64,
     pub name: String,
     pub release: String,
-    /// `preparing`, `ready`, `restarting`, `updated` or `failed`.
-    #[schemars(transform = schema::one_of(&["preparing", "ready", "restarting", "updated", "failed"]))]
-    pub state: String,
+    pub state: MachineState,
     /// How long it did not answer during its restart.
     pub away_ms: Option<u64>,
     /// Requests that it answered with an error after its restart.
     pub failed_requests: Option<u64>,
     pub reason: Option<String>,
+}
+
+api_enum! {
+    pub enum MachineState {
+        Preparing = "preparing",
+        Ready = "ready",
+        Restarting = "restarting",
+        Updated = "updated",
+        Failed = "failed",
+    }
 }
 
 impl Updates {
@@ -140,21 +157,21 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
                 id: node.0,
                 name: member.name.clone(),
                 release: member.release.clone(),
-                state: "preparing".to_owned(),
+                state: MachineState::Preparing,
                 away_ms: None,
                 failed_requests: None,
                 reason: None,
             };
             match rollout.machines.get(node) {
                 None => {}
-                Some(Progress::Ready) => view.state = "ready".to_owned(),
-                Some(Progress::Away) => view.state = "restarting".to_owned(),
+                Some(Progress::Ready) => view.state = MachineState::Ready,
+                Some(Progress::Away) => view.state = MachineState::Restarting,
                 Some(Progress::Updated { away_ms, failed }) => {
                     (view.state, view.away_ms, view.failed_requests) =
-                        ("updated".into(), Some(*away_ms), Some(*failed));
+                        (MachineState::Updated, Some(*away_ms), Some(*failed));
                 }
                 Some(Progress::Failed { reason }) => {
-                    (view.state, view.reason) = ("failed".into(), Some(reason.clone()))
+                    (view.state, view.reason) = (MachineState::Failed, Some(reason.clone()))
                 }
             }
             view
@@ -163,14 +180,19 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
 
     let remaining = machines
         .iter()
-        .filter(|machine| machine.state != "updated")
+        .filter(|machine| machine.state != MachineState::Updated)
         .count() as u64;
     let state = match rollout.stage {
-        _ if machines.iter().any(|machine| machine.state == "failed") => "stopped",
-        Stage::Finished => "finished",
-        _ if remaining == 0 => "complete",
-        Stage::Paused => "waiting",
-        Stage::Going => "going",
+        _ if machines
+            .iter()
+            .any(|machine| machine.state == MachineState::Failed) =>
+        {
+            RolloutState::Stopped
+        }
+        Stage::Finished => RolloutState::Finished,
+        _ if remaining == 0 => RolloutState::Complete,
+        Stage::Paused => RolloutState::Waiting,
+        Stage::Going => RolloutState::Running,
     };
 
     RolloutView {
@@ -179,7 +201,7 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
         begun: time::rfc3339(rollout.begun_ms),
         is_rollback: rollout.is_back,
         is_preview: false,
-        state: state.to_owned(),
+        state,
         waits_for: None,
         seconds_left: remaining * (PROBATION.as_secs() + RESTART_S),
         machines,

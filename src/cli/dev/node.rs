@@ -18,6 +18,7 @@ use crate::output::{self, Done, Failure};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::{program, time};
+use ringfort_cluster::members::Liveness;
 use ringfort_config as config;
 use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::supervisor;
@@ -281,7 +282,7 @@ async fn is_settled(node: &DevNode, count: usize) -> Result<bool, Failure> {
         .await?
         .members
         .iter()
-        .filter(|it| it.state == "up")
+        .filter(|it| it.state == Liveness::Up)
         .count();
     let Status { ring, .. } = control_client.get("/v1/status").await?;
 

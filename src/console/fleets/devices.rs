@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use crate::data;
 use ringfort_base::time;
 use ringfort_features::presence::departures::Departure;
+use ringfort_features::presence::view::PresenceState;
 use ringfort_features::presence::view::Present;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -112,9 +113,9 @@ impl IdPattern {
 }
 
 impl Standing {
-    /// Parses the state of an id that has not departed.
-    pub fn of(state: &str) -> Self {
-        if state == "present" {
+    /// The standing of an id that has not departed.
+    pub fn of(state: &PresenceState) -> Self {
+        if *state == PresenceState::Present {
             Self::Online
         } else {
             Self::Unknown

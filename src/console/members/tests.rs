@@ -14,6 +14,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{DRAIN_REASON_BYTES_MAX, MEMBERS_ROWS_MAX, NAME_BYTES_MAX};
 use ringfort_base::time;
 use ringfort_cluster::members::{DrainView, FiguresView, MemberView};
+use ringfort_cluster::members::{Liveness, PeerLink, ServingState};
 use ringfort_http::query::Query;
 use ringfort_proto::control::members::MemberState;
 
@@ -40,14 +41,14 @@ fn member(id: u64) -> MemberView {
         ),
         zone: "z".repeat(NAME_BYTES_MAX),
         weight: 100,
-        state: "up".to_owned(),
+        state: Liveness::Up,
         part: MemberState::Member,
         serving: if drains {
-            "draining".to_owned()
+            ServingState::Draining
         } else {
-            "yes".to_owned()
+            ServingState::Yes
         },
-        link: "good".to_owned(),
+        link: PeerLink::Good,
         release: "1.1.0".to_owned(),
         since: "2026-01-02T03:04:05.678Z".to_owned(),
         reason: "answers".to_owned(),
@@ -118,9 +119,9 @@ fn a_machine_that_was_just_admitted_is_not_called_down() {
     let sentence = |is_arriving| {
         let unheard = MemberView {
             name: "n2".to_owned(),
-            state: "down".to_owned(),
-            serving: "no".to_owned(),
-            link: "broken".to_owned(),
+            state: Liveness::Down,
+            serving: ServingState::No,
+            link: PeerLink::Broken,
             is_arriving,
             ..member(2)
         };
@@ -266,7 +267,7 @@ fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
 #[test]
 fn a_machine_that_announced_its_stop_is_called_stopped() {
     let stopped = MemberView {
-        state: "leaving".to_owned(),
+        state: Liveness::Stopping,
         ..member(2)
     };
     assert_eq!(

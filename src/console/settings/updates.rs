@@ -10,6 +10,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
 use ringfort_admin::update::Order;
+use ringfort_admin::update::view::{MachineState, RolloutState};
 use ringfort_admin::update::view::{MachineView, UpdateView};
 use ringfort_http::problem::Problem;
 use ringfort_hub::view::Pending;
@@ -106,12 +107,14 @@ pub async fn order(State(node): State<Node>, visit: Visit, form: Form) -> Answer
 
 /// Returns the icon and the label for a machine's progress in an update.
 fn describe_progress(machine: &MachineView) -> (&'static str, &'static str) {
-    match machine.state.as_str() {
-        "ready" => ("clock", "Has the release, waits for its turn"),
-        "restarting" => ("clock", "Restarting, or being tested"),
-        "updated" => ("ok", "Updated"),
-        "failed" => ("bad", "Went back to the old release"),
-        _ => ("clock", "Does not have the release yet"),
+    match machine.state {
+        MachineState::Ready => ("clock", "Has the release, waits for its turn"),
+        MachineState::Restarting => ("clock", "Restarting, or being tested"),
+        MachineState::Updated => ("ok", "Updated"),
+        MachineState::Failed => ("bad", "Went back to the old release"),
+        MachineState::Preparing | MachineState::Newer(_) => {
+            ("clock", "Does not have the release yet")
+        }
     }
 }
 
@@ -125,5 +128,5 @@ fn can_raise(view: &UpdateView) -> bool {
         && view
             .update
             .as_ref()
-            .is_none_or(|update| update.state == "finished")
+            .is_none_or(|update| update.state == RolloutState::Finished)
 }

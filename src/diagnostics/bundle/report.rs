@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::bundle::findings::Findings;
 use ringfort_base::time;
-use ringfort_cluster::members::state_for_display;
+use ringfort_cluster::members::Liveness;
 use ringfort_observe::outcomes::traffic::duration_text;
 
 /// The size of a chart, in SVG units.
@@ -319,7 +319,7 @@ fn table(
     columns: &[(&'static str, &str)],
 ) -> Table {
     let cell = |item: &Value, at: &str| match (document, at) {
-        ("members", "/state") => state_for_display(&text(item, at)).to_owned(),
+        ("members", "/state") => Liveness::from_name(&text(item, at)).label().to_owned(),
         ("outcomes", "/mean_ms") => item
             .pointer(at)
             .and_then(Value::as_f64)

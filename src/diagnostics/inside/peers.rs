@@ -90,7 +90,7 @@ impl Introspection {
             PeerView {
                 node: member.id.0,
                 name: member.name,
-                state: member.state.to_owned(),
+                state: member.state.to_string(),
                 round_trip_ms: round_trip.map(time::millis),
                 pings: pings.answered,
                 pings_late: pings.late,

@@ -326,7 +326,7 @@ impl SnmpAgent {
         for member in self.membership.list() {
             let row = u32::try_from(member.id.0).unwrap_or(u32::MAX);
             put(&[8, 1, 2, row], display_string(&member.name));
-            put(&[8, 1, 3, row], display_string(&member.state));
+            put(&[8, 1, 3, row], display_string(member.state.name()));
             put(&[8, 1, 4, row], display_string(&member.reason));
         }
 

@@ -10,6 +10,7 @@ use serde_json::json;
 use similar::TextDiff;
 
 use super::{DocumentService, check_read};
+use ringfort_base::api_enum;
 use ringfort_base::{schema, sort};
 use ringfort_observe::shared;
 use ringfort_proto::documents::{Content, Document, Version};
@@ -30,9 +31,7 @@ const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
 #[schemars(rename = "DocumentVersion")]
 pub struct VersionView {
     pub version: u64,
-    /// `past`, `current`, `staged` or `cancelled`.
-    #[schemars(transform = schema::one_of(&["past", "current", "staged", "cancelled"]))]
-    pub state: String,
+    pub state: VersionState,
     #[schemars(transform = schema::time)]
     pub from: String,
     #[schemars(transform = schema::time)]
@@ -43,6 +42,15 @@ pub struct VersionView {
     pub content_type: Option<String>,
     pub bytes: u64,
     pub sha256: Option<String>,
+}
+
+api_enum! {
+    pub enum VersionState {
+        Past = "past",
+        Current = "current",
+        Staged = "staged",
+        Cancelled = "cancelled",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -67,19 +75,19 @@ pub struct VersionsView {
 impl VersionView {
     fn new(version: &Version, current: Option<u64>, now_ms: u64) -> Self {
         let state = if version.is_cancelled {
-            "cancelled"
+            VersionState::Cancelled
         } else if version.from_ms > now_ms {
-            "staged"
+            VersionState::Staged
         } else if Some(version.number) == current {
-            "current"
+            VersionState::Current
         } else {
-            "past"
+            VersionState::Past
         };
 
         let content = version.content.as_ref();
         Self {
             version: version.number,
-            state: state.to_owned(),
+            state,
             from: tick_text(version.from_ms),
             made: tick_text(version.made_ms),
             author: version.author.clone(),

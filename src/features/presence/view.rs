@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::departures::Departure;
 use super::{Presence, TrackedBucket};
+use ringfort_base::api_enum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time::{self, SteadyTime};
@@ -28,8 +29,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 pub struct Present {
     pub id: String,
     /// `present`, or `unknown` while all machines at which the id renews are unreachable.
-    #[schemars(transform = schema::one_of(&["present", "unknown"]))]
-    pub state: String,
+    pub state: PresenceState,
     #[schemars(transform = schema::time)]
     pub since: String,
     pub ttl: String,
@@ -41,6 +41,13 @@ pub struct Present {
     /// The value that the device sent, as text, if it is not returned in `value`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
+}
+
+api_enum! {
+    pub enum PresenceState {
+        Present = "present",
+        Unknown = "unknown",
+    }
 }
 
 impl Present {
@@ -224,13 +231,13 @@ impl Presence {
         machines.dedup();
 
         let state = if rows.iter().any(|row| self.cluster.is_up(row.node)) {
-            "present"
+            PresenceState::Present
         } else {
-            "unknown"
+            PresenceState::Unknown
         };
         Some(Present {
             id: id.to_owned(),
-            state: state.to_owned(),
+            state,
             since: time::rfc3339(since_ms),
             ttl: units::short_duration(rows.last()?.ttl_ms),
             machines,

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use serde_json::json;
 
+use super::view::SinkState;
 use super::view::SinkView;
 use super::{SinkService, feeds_of};
 use ringfort_base::id::NodeId;
@@ -192,10 +193,10 @@ impl SinkService {
         let waiting: u64 = backlogs().map(|it| it.waiting).sum();
         let last_error = backlogs().find_map(|it| it.last_error.clone());
         let states = [
-            (sink.paused, "paused"),
-            (last_error.is_some(), "failing"),
-            (!copying.is_empty(), "copying"),
-            (waiting > 0, "sending"),
+            (sink.paused, SinkState::Paused),
+            (last_error.is_some(), SinkState::Failing),
+            (!copying.is_empty(), SinkState::Copying),
+            (waiting > 0, SinkState::Sending),
         ];
 
         let fullest = statuses
@@ -223,8 +224,7 @@ impl SinkService {
             state: states
                 .into_iter()
                 .find(|(is, _)| *is)
-                .map_or("idle", |(_, state)| state)
-                .to_owned(),
+                .map_or(SinkState::Idle, |(_, state)| state),
             paused: sink.paused,
             copying,
             waiting,

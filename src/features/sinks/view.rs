@@ -5,6 +5,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use crate::sinks::event::Event;
+use ringfort_base::api_enum;
 use ringfort_base::schema;
 use ringfort_proto::change_log::sink::Document;
 
@@ -20,9 +21,7 @@ pub struct SinkView {
     /// The signing secret. It appears only in the response to the request that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// `paused`, `failing`, `copying`, `sending` or `idle`.
-    #[schemars(transform = schema::one_of(&["paused", "failing", "copying", "sending", "idle"]))]
-    pub state: String,
+    pub state: SinkState,
     pub paused: bool,
     /// Buckets whose values are still being copied into the log.
     pub copying: Vec<String>,
@@ -43,6 +42,16 @@ pub struct SinkView {
     /// Machines that did not respond, or that disagree about which machines are up. A part of the
     /// backlog may then be missing.
     pub silent: Vec<String>,
+}
+
+api_enum! {
+    pub enum SinkState {
+        Paused = "paused",
+        Failing = "failing",
+        Copying = "copying",
+        Sending = "sending",
+        Idle = "idle",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::SiteService;
 use super::line::TEXT_CHARS_MAX;
+use super::view::LinkState;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
@@ -263,15 +264,15 @@ impl SiteService {
             .chain(&incoming)
             .any(|backlog| backlog.waiting > 0);
         let state = if failure.is_some() {
-            "failing"
+            LinkState::Failing
         } else if contact.last_report.is_none() {
-            "connecting"
+            LinkState::Connecting
         } else if is_copying {
-            "copying"
+            LinkState::Copying
         } else if has_backlog {
-            "sending"
+            LinkState::Sending
         } else {
-            "idle"
+            LinkState::Idle
         };
 
         // If the failure is silence, an earlier error would be mistaken for its cause.
@@ -289,7 +290,7 @@ impl SiteService {
                 .dial()
                 .map(|dial| dial.addresses.clone())
                 .unwrap_or_default(),
-            state: state.to_owned(),
+            state,
             outgoing,
             incoming,
             parked,

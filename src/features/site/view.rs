@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::api_enum;
 use ringfort_base::schema;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::site::Direction;
@@ -87,9 +88,7 @@ pub struct LinkView {
     pub since: String,
     /// The addresses of the other site. Empty on the site that is called.
     pub addresses: Vec<String>,
-    /// `connecting`, `failing`, `copying`, `sending` or `idle`.
-    #[schemars(transform = schema::one_of(&["connecting", "failing", "copying", "sending", "idle"]))]
-    pub state: String,
+    pub state: LinkState,
     /// The changes that wait for the other site. Null if this site only receives.
     pub outgoing: Option<Backlog>,
     /// The changes that wait for this site, as the other site last reported them. Null if this site
@@ -105,6 +104,16 @@ pub struct LinkView {
     #[schemars(transform = schema::time)]
     pub last_error_at: Option<String>,
     pub clock_skew_ms: u64,
+}
+
+api_enum! {
+    pub enum LinkState {
+        Connecting = "connecting",
+        Failing = "failing",
+        Copying = "copying",
+        Sending = "sending",
+        Idle = "idle",
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

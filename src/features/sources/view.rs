@@ -6,7 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::sources::{Sources, health};
+use crate::task_view::TaskState;
 use crate::task_view::TaskView;
+use ringfort_base::api_enum;
 use ringfort_base::{codec, schema};
 use ringfort_proto::control::State;
 use ringfort_proto::sources::definition::Document;
@@ -23,9 +25,7 @@ pub struct SourceView {
     pub has_secret: bool,
     /// The schedule as readable text.
     pub schedule: String,
-    /// `running`, `retrying`, `due`, `paused` or `idle`.
-    #[schemars(transform = schema::one_of(&["running", "retrying", "due", "paused", "idle"]))]
-    pub state: String,
+    pub state: TaskState,
     pub paused: bool,
     /// The next tick.
     #[schemars(transform = schema::time)]
@@ -47,9 +47,7 @@ pub struct SourceRunView {
     pub tick: String,
     pub by: String,
     pub took_ms: u64,
-    /// `ok`, `failed` or `missed`.
-    #[schemars(transform = schema::one_of(&["ok", "failed", "missed"]))]
-    pub outcome: String,
+    pub outcome: SourceOutcome,
     #[serde(flatten)]
     pub counts: Counts,
     /// The file was the same as before, so its rows were not read.
@@ -63,13 +61,21 @@ pub struct SourceRunView {
     pub columns: Option<String>,
 }
 
+api_enum! {
+    pub enum SourceOutcome {
+        Ok = "ok",
+        Failed = "failed",
+        Missed = "missed",
+    }
+}
+
 impl SourceRunView {
     fn new(run: &Run, may_define: bool) -> Self {
         Self {
             tick: tick_text(run.tick_ms),
             by: run.by.clone(),
             took_ms: run.took_ms,
-            outcome: run.outcome().name().to_owned(),
+            outcome: SourceOutcome::from_name(run.outcome().name()),
             counts: run.counts,
             same_file: run.same_file,
             failure: run.trouble.map(|trouble| trouble.text().to_owned()),

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::TaskService;
+use crate::task_view::RunOutcome;
 use crate::task_view::RunView;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
@@ -127,7 +128,7 @@ impl Subsystem for TaskService {
                 let row = |run: RunView| {
                     let outcome = [Outcome::Failed, Outcome::Unknown, Outcome::Missed]
                         .into_iter()
-                        .find(|it| run.outcome.as_deref() == Some(it.name()));
+                        .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
                     let failure = outcome
                         .and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })

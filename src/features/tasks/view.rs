@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::task_view::TaskView;
 use crate::tasks::TaskService;
-use ringfort_base::{schema, units};
+use ringfort_base::api_enum;
+use ringfort_base::units;
 use ringfort_proto::tasks::program::Program;
 use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::Task;
@@ -18,13 +19,18 @@ pub struct ProgramView {
     pub node: String,
     pub url: Option<String>,
     pub patience: String,
-    /// `up` or `silent`.
-    #[schemars(transform = schema::one_of(&["up", "silent"]))]
-    pub state: String,
+    pub state: ProgramState,
     /// Milliseconds since the program's last heartbeat.
     pub silent_ms: u64,
     /// The tasks that it runs.
     pub tasks: Vec<String>,
+}
+
+api_enum! {
+    pub enum ProgramState {
+        Up = "up",
+        Silent = "silent",
+    }
 }
 
 impl TaskService {
@@ -91,11 +97,10 @@ impl TaskService {
         let view = |(Program { life, node, url }, silent_ms): (Program, u64)| ProgramView {
             tasks: tasks.held_by(&life).map(|(name, _)| name.clone()).collect(),
             state: if silent_ms < life.timeout_ms {
-                "up"
+                ProgramState::Up
             } else {
-                "silent"
-            }
-            .to_owned(),
+                ProgramState::Silent
+            },
             patience: units::short_duration(life.timeout_ms),
             name: life.name,
             node,

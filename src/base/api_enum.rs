@@ -1,0 +1,97 @@
+//! Declares the states and kinds that the API's responses name.
+
+/// Declares an enum whose variants are strings in JSON and in the OpenAPI schema. It has one more
+/// variant, `Newer`, so that a command can show a value that only a newer node knows.
+#[macro_export]
+macro_rules! api_enum {
+    (
+        $(#[$attribute:meta])*
+        pub enum $name:ident {
+            $($(#[$variant_attribute:meta])* $variant:ident = $text:literal,)+
+        }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub enum $name {
+            $($(#[$variant_attribute])* $variant,)+
+            /// A value of a newer release.
+            Newer(String),
+        }
+
+        impl $name {
+            /// The name in the API.
+            pub fn name(&self) -> &str {
+                match self {
+                    $(Self::$variant => $text,)+
+                    Self::Newer(name) => name,
+                }
+            }
+
+            pub fn from_name(name: &str) -> Self {
+                match name {
+                    $($text => Self::$variant,)+
+                    _ => Self::Newer(name.to_owned()),
+                }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(self.name())
+            }
+        }
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(self.name())
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let name = <String as serde::Deserialize>::deserialize(deserializer)?;
+                Ok(Self::from_name(&name))
+            }
+        }
+
+        impl schemars::JsonSchema for $name {
+            fn inline_schema() -> bool {
+                true
+            }
+
+            fn schema_name() -> std::borrow::Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+                schemars::json_schema!({ "type": "string", "enum": [$($text),+] })
+            }
+        }
+    };
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::codec;
+
+    api_enum! {
+        pub enum Phase {
+            ReadNext = "read_next",
+        }
+    }
+
+    #[test]
+    fn a_value_is_encoded_as_its_name_and_an_unknown_one_is_kept() {
+        for (name, phase) in [
+            ("read_next", Phase::ReadNext),
+            ("later", Phase::Newer("later".to_owned())),
+        ] {
+            let [mut of_name, mut of_phase] = [Vec::new(), Vec::new()];
+            codec::append(&mut of_name, &name);
+            codec::append(&mut of_phase, &phase);
+
+            assert_eq!(of_phase, of_name);
+            assert_eq!(postcard::from_bytes::<Phase>(&of_name).unwrap(), phase);
+        }
+    }
+}
