@@ -20,11 +20,12 @@ pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
     UTF_8.decode(bytes).0
 }
 
-/// Decodes a file of keys or certificates, and trims each line. Pasting indents lines, and joining
-/// two files leaves a byte order mark in the middle.
+/// Returns the trimmed lines of a file of keys or certificates. These are ASCII, so all other bytes
+/// are dropped. [`decode`] would lose a key where files of different encodings were joined.
 pub fn decode_keys(bytes: &[u8]) -> String {
-    let text = decode_lossy(bytes);
-    text.lines().flat_map(|line| [trim(line), "\n"]).collect()
+    let ascii = bytes.iter().filter(|byte| (1..0x80).contains(*byte));
+    let text: String = ascii.map(|byte| char::from(*byte)).collect();
+    text.lines().flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
 /// Removes whitespace and byte order marks from both ends.
@@ -53,8 +54,8 @@ mod tests {
 
     #[test]
     fn joined_files_of_keys_have_clean_lines() {
-        let joined = "\u{feff}one\r\n\u{feff}two\r\n\u{a0} three ";
+        let joined = b"\xef\xbb\xbfone\r\n\xff\xfet\0w\0o\0\r\0\n\0\xa0 three ";
 
-        assert_eq!(decode_keys(joined.as_bytes()), "one\ntwo\nthree\n");
+        assert_eq!(decode_keys(joined), "one\ntwo\nthree\n");
     }
 }

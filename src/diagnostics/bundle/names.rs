@@ -7,7 +7,6 @@ use std::net::IpAddr;
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value;
 
-use ringfort_base::address::Server;
 use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
@@ -59,8 +58,7 @@ impl Names {
     /// `documents` hold.
     pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
-            let server = member.url.as_deref().and_then(Server::of);
-            let host = server.map(|server| server.host);
+            let host = member.url.iter().flat_map(|url| hosts_of_urls(url));
             [member.name.clone(), member.zone.clone()]
                 .into_iter()
                 .chain(host)
