@@ -254,9 +254,22 @@ impl Deployments {
             paused: BTreeSet::new(),
         });
 
-        let commands = steps.into_iter().map(|step| step.command).chain([activate]);
-        for (index, command) in commands.enumerate() {
-            match Box::pin(self.execute_command(&author, command)).await {
+        let activation = SetupStep {
+            command: activate,
+            description: "the activation".to_owned(),
+        };
+        for (index, step) in steps.into_iter().chain([activation]).enumerate() {
+            let result = match Box::pin(self.execute_command(&author, step.command)).await {
+                Err(error) if error.is_concurrent_change() => {
+                    let why = format!(
+                        "somebody's change at the same time conflicts with this step: {}",
+                        step.description
+                    );
+                    Err(Reason::Conflict.because(why).into())
+                }
+                result => result,
+            };
+            match result {
                 Ok(note) => plan.notes.extend(note),
                 Err(error) if index == 0 => return Err(error),
                 Err(error) => return Err(NodeError::DeploymentStopped(Box::new(error))),

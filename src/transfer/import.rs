@@ -336,14 +336,10 @@ impl Imports {
             },
         };
 
-        self.control.view().check_takes_values(name)?;
-        self.control.state().check_no_objects(name)?;
-        let bucket = self
-            .control
-            .view_with_bucket(name)
-            .await?
-            .named(name)?
-            .clone();
+        let view = self.control.view_with_bucket(name).await?;
+        view.check_takes_values(name)?;
+        view.state.check_no_objects(name)?;
+        let bucket = view.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),
             bucket_made: created,
