@@ -226,7 +226,8 @@
   // A refusal comes without its form if the session has ended, the cluster lacks a majority, or the subject is gone.
   // The page then shows what was entered, so that it can be copied.
   const UNSENT = "ringfort-unsent";
-  const isKept = (field) => field.name && field.value && !("secret" in field.dataset) && !/PRIVATE KEY|SECRET-KEY/.test(field.value)
+  const KEY_OR_LOGIN = /PRIVATE KEY|SECRET-KEY|:\/\/\S*:\S*@/;
+  const isKept = (field) => field.name && field.value && !("secret" in field.dataset) && !KEY_OR_LOGIN.test(field.value)
     && (["checkbox", "radio"].includes(field.type) ? field.checked : !["hidden", "password", "file", "submit"].includes(field.type));
   document.addEventListener("submit", ({ target: form, submitter }) => {
     if ((submitter?.formMethod || form.getAttribute("method")) !== "post") return;

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, IF_ABSENT, IF_PRESENT, choice, escape};
+use crate::client::{Client, IF_ABSENT, choice, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
@@ -268,9 +268,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 scopes: choice("--scope", scopes)?,
                 groups: groups.as_deref().map(trimmed_names),
             };
-            let response = client
-                .put_if(&user_path(name), IF_PRESENT, &request)
-                .await?;
+            let response = client.put_existing(&user_path(name), &request).await?;
             output::answer(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));
             })?;

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, IF_PRESENT, choice, escape};
+use crate::client::{Client, choice, escape};
 use crate::output::{Done, Failure};
 use crate::table::print_fields;
 use crate::{output, prompt};
@@ -120,15 +120,11 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
             ]
         }
         BucketCommand::Set(arguments) => {
-            // For a missing bucket, this request gives the exit status of other commands.
+            // A node of 0.5.0 ignores the condition.
             let path = path(&arguments.name);
             client.request(Method::GET, &path).await?;
 
-            vec![
-                client
-                    .put_if(&path, IF_PRESENT, &arguments.to_request()?)
-                    .await?,
-            ]
+            vec![client.put_existing(&path, &arguments.to_request()?).await?]
         }
         BucketCommand::Show { name } => vec![client.request(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,

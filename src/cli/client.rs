@@ -40,8 +40,6 @@ const UPDATE_RETRY_MAX: Duration = Duration::from_secs(1);
 
 const JSON_BODY: (&str, &str) = ("content-type", "application/json");
 const CONDITION_FAILED: &str = "condition_failed";
-/// Keeps a `PUT` from creating what somebody has just removed.
-pub(crate) const IF_PRESENT: (&str, &str) = ("if-match", "*");
 /// Keeps a `PUT` from replacing what somebody has just created.
 pub(crate) const IF_ABSENT: (&str, &str) = ("if-none-match", "*");
 
@@ -388,6 +386,21 @@ impl Client {
                 result => return Ok((read(&current)?, result?)),
             }
         }
+    }
+
+    /// Sends a `PUT` that does not create what somebody has just removed.
+    pub(crate) async fn put_existing(
+        &self,
+        path: &str,
+        document: &impl Serialize,
+    ) -> Result<Value, Failure> {
+        let mut result = self.put_if(path, ("if-match", "*"), document).await;
+        if let Err(failure) = &mut result
+            && failure.has_code(CONDITION_FAILED)
+        {
+            failure.exit = Exit::NoInput;
+        }
+        result
     }
 
     /// Sends a `PUT` with a conditional header, and reads a JSON response.

@@ -120,7 +120,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
                 [
                     device.id,
                     text(device.fleet),
-                    device.state,
+                    device.state.to_string(),
                     text(device.last_contact),
                     alarms,
                 ]

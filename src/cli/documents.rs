@@ -326,7 +326,7 @@ async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json
                 };
                 [
                     version.version.to_string(),
-                    version.state,
+                    version.state.to_string(),
                     version.from,
                     version.made,
                     version.author,

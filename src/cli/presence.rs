@@ -75,7 +75,7 @@ fn print_ids(ids: Vec<Present>) {
         let value = entry.shown();
         [
             entry.id,
-            entry.state,
+            entry.state.to_string(),
             entry.machines.join(", "),
             entry.since,
             entry.ttl,

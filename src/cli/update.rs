@@ -310,13 +310,13 @@ fn show(
             "It has not begun. `ringfort update resume` begins it, and `ringfort update cancel` drops it.",
         );
     }
-    if state == "complete" {
+    if state == RolloutState::Complete {
         output::line(format_args!(
             "The way back to {before} is open until `ringfort update finish`."
         ));
     }
     if let Some(what) = waits_for
-        && state == "going"
+        && state == RolloutState::Running
     {
         output::line(format_args!("It waits for {what}."));
     }

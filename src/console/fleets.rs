@@ -18,6 +18,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::rights;
+use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::error::NodeError;
 
 const FLEET_PARAM: Param = Param::from_pattern(ONE);
@@ -112,7 +113,6 @@ impl FleetsPage {
         };
         let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
 
-        // The volume has its own command, which would conflict with a concurrent change of it.
         if is_untouched("volume") || stale::is_untouched(form, "volume") {
             document.volume = None;
         }

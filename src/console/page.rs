@@ -22,9 +22,11 @@ use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 
+use crate::form::stale;
 pub use crate::navigation::Section;
 use crate::navigation::{self, Entry, Tabs};
 use crate::{advice, show};
+use askama::filters::Safe;
 use ringfort_cluster::survival::Survives;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::cookie;
@@ -246,10 +248,15 @@ impl Page {
         }
     }
 
-    /// The value of a form's `data-version` field. It changes with the resource's secrets, and when
-    /// the resource is removed and created again.
-    pub fn hidden_version(&self, kind: Editable, name: &str) -> String {
-        self.state.hidden_version(kind, name)
+    /// The hidden field that refuses a form with `data-edit` if its resource was removed and created
+    /// again.
+    pub fn identity_field(&self, kind: Editable, name: &str) -> Safe<String> {
+        stale::version_field(stale::IDENTITY_FIELD, &self.state.identity_tag(kind, name))
+    }
+
+    /// The hidden field that refuses such a form if a secret has changed.
+    pub fn secrets_field(&self, kind: Editable, name: &str) -> Safe<String> {
+        stale::version_field(stale::SECRETS_FIELD, &self.state.secrets_tag(kind, name))
     }
 
     /// Builds the frame that the machine owner of a healthy cluster sees.

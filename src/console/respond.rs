@@ -16,7 +16,7 @@ use axum::response::{Html, IntoResponse, Response};
 
 use crate::data::imports::Imports;
 use crate::dispatch::{self, Dispatcher, Visitor};
-use crate::form::controls::PageForm;
+use crate::form::controls::{ControlKind, PageForm};
 use crate::form::edits::{EditId, Edits};
 use crate::form::{self, Form, refill, results, stale};
 use crate::html::{self, Document};
@@ -30,6 +30,8 @@ use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
+/// The hidden field of a form whose handler checks a version by itself.
+const VERSIONED_FIELD: &str = "_versioned";
 /// These parameters report an earlier success, which must not stand beside a later refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
 /// An edit is repeated only after a change that has arrived within milliseconds.
@@ -154,6 +156,11 @@ impl Responder {
                 }
             }
         } else {
+            let _edit = if submission.fields.has(VERSIONED_FIELD) {
+                Some(self.edits.lock(&submission.url).await)
+            } else {
+                None
+            };
             next.run(Request::from_parts(parts, ().into())).await
         };
 
@@ -194,11 +201,11 @@ impl Responder {
         next: Next,
     ) -> Result<Response, Problem> {
         let mut last_edit = self.edits.lock(&submission.url).await;
-        let edit_id = || {
-            let user = &visitor.visit.caller.name;
-            let index = self.node.control.view().index;
-            EditId::new(user, &submission.url, &submission.fields, index)
-        };
+        let edit_id = EditId::new(
+            &visitor.visit.caller.name,
+            &submission.url,
+            &submission.fields,
+        );
 
         let mut is_partly_saved = false;
         let mut conflict = stale::keeps_changing();
@@ -209,7 +216,7 @@ impl Responder {
                 Err(problem) => {
                     // A form differs from its own result if the stored spelling is another, as
                     // `1d` for `24h`.
-                    if let Some(response) = last_edit.response_to(&edit_id()) {
+                    if let Some(response) = last_edit.response_to(edit_id) {
                         return Ok(response);
                     }
                     conflict = problem;
@@ -229,7 +236,7 @@ impl Responder {
                 }
                 Some(Refused(_)) | None => {}
             }
-            last_edit.record(edit_id(), &response);
+            last_edit.record(edit_id, &response);
             return Ok(response);
         }
 
@@ -350,7 +357,8 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
             .controls
             .iter()
             .any(|control| control.kind.is_visible());
-        if element.get("method").as_deref() != Some("post") || !has_input {
+        let is_edit = element.has("data-edit");
+        if element.get("method").as_deref() != Some("post") || !(has_input || is_edit) {
             continue;
         }
 
@@ -360,8 +368,14 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
         if element.get("action").as_deref() != Some(&current_url) {
             fields += &hidden(PAGE_FIELD, &current_url);
         }
-        if element.has("data-edit") {
+        if is_edit {
             fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
+        } else if form
+            .controls
+            .iter()
+            .any(|control| control.kind == ControlKind::Version)
+        {
+            fields += &hidden(VERSIONED_FIELD, "");
         }
         document.prepend(form.element, fields);
     }

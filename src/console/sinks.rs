@@ -28,6 +28,7 @@ use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::change_log::sink::{Document, PULL};
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::caller::Caller;

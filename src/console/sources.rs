@@ -22,6 +22,7 @@ use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;

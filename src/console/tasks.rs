@@ -20,6 +20,7 @@ use ringfort_http::path::Param;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::control::editable::Editable;
 
 const TASK_PARAM: Param = Param::from_pattern(ONE);
 const ACTION_PARAM: Param = Param::from_pattern(ACTION);

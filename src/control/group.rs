@@ -115,6 +115,8 @@ struct Inner {
     down_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
+    /// See [`Self::wait_for_turn`].
+    operator_commands: tokio::sync::RwLock<()>,
     poison: Poison,
     closing: AtomicBool,
 }
@@ -261,6 +263,7 @@ impl Group {
             match_indexes,
             link,
             transfers: Mutex::default(),
+            operator_commands: tokio::sync::RwLock::default(),
             writer,
             copy: OnceLock::new(),
             view,

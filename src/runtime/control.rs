@@ -2,12 +2,14 @@
 //! caller, which adds an entry to the audit log.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::caller::{Caller, access_revoked_error};
 use crate::control::catch_ups::CatchUps;
@@ -15,6 +17,7 @@ use crate::control::view::View;
 use crate::error::NodeError;
 use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
+use ringfort_base::limits::CONTROL_TIMEOUT;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
@@ -171,9 +174,14 @@ impl Control {
         check: impl Fn(&State) -> Result<(), NodeError>,
         change: impl Fn(Caller) -> F,
     ) -> Result<T, NodeError> {
-        // Without a leader, every request fails here and none waits for the lock.
-        self.group.catch_up().await?;
-        let _guard = self.edits.lock().await;
+        // Without a majority, the waiting requests fail together and not one after the other.
+        let mut lock = pin!(self.edits.lock());
+        let _guard = loop {
+            self.group.catch_up().await?;
+            if let Ok(guard) = timeout(CONTROL_TIMEOUT, &mut lock).await {
+                break guard;
+            }
+        };
 
         // The loop repeats only after a change through another node has succeeded.
         loop {

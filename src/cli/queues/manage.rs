@@ -5,7 +5,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::queue_api_path;
-use crate::client::Client;
+use crate::client::{Client, IF_ABSENT};
 use crate::output::{self, Done, Failure};
 use crate::table::{print_pairs, text};
 use crate::{bucket, prompt};
@@ -56,11 +56,19 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
         ),
         ManageCommand::Create { queue, n } => {
             require_unused(client, queue).await?;
-            define(client, queue, *n, as_json).await
+            let definition = json!({ "kind": Kind::Queue, "n": n });
+            let response = client
+                .put_if(&bucket::path(queue), IF_ABSENT, &definition)
+                .await?;
+            output::answer(&response, as_json, print_definition)
         }
         ManageCommand::Set { queue, n } => {
             require_queue(client, queue).await?;
-            define(client, queue, Some(*n), as_json).await
+            let definition = json!({ "kind": Kind::Queue, "n": n });
+            let response = client
+                .put_existing(&bucket::path(queue), &definition)
+                .await?;
+            output::answer(&response, as_json, print_definition)
         }
         ManageCommand::Rm { queue } => {
             require_queue(client, queue).await?;
@@ -111,17 +119,8 @@ async fn kind_of(client: &Client, name: &str) -> Result<Option<String>, Failure>
     }
 }
 
-async fn define(client: &Client, name: &str, n: Option<u8>, as_json: bool) -> Done {
-    let response = client
-        .request_with_body(
-            Method::PUT,
-            &bucket::path(name),
-            &json!({ "kind": Kind::Queue, "n": n }),
-        )
-        .await?;
-    output::answer(&response, as_json, |queue: BucketView| {
-        print_pairs(&[("name", queue.name), ("copies", queue.n.to_string())]);
-    })
+fn print_definition(queue: BucketView) {
+    print_pairs(&[("name", queue.name), ("copies", queue.n.to_string())]);
 }
 
 fn print_queue(queue: QueueView) {

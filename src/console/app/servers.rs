@@ -16,8 +16,8 @@ pub struct ServerForm {
     /// Empty if the URL has a path.
     pub url: String,
     pub has_path: bool,
-    /// See `State::hidden_version`.
-    pub hidden_version: String,
+    /// See `State::secrets_tag`.
+    pub secrets_tag: String,
     pub header: String,
 }
 
@@ -26,7 +26,7 @@ impl ServerForm {
         let mut form = Self::default();
         if let Some(server) = stored(node, name) {
             form.has_path = server.url.trim_end_matches('/') != server.origin();
-            form.hidden_version = node.control.state().hidden_version(Editable::Server, name);
+            form.secrets_tag = node.control.state().secrets_tag(Editable::Server, name);
             if !form.has_path {
                 form.url = server.url;
             }

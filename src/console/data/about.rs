@@ -8,6 +8,7 @@ use axum::http::request::Parts;
 use ringfort_base::units;
 use ringfort_diagnostics::skew::LargestPartition;
 use ringfort_http::query;
+use ringfort_proto::control::editable::Editable;
 use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;

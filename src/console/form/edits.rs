@@ -3,28 +3,29 @@
 //! The control group orders the edits of definitions across machines. This lock also protects what
 //! has no conditional write, such as a value in an `lww` bucket, from edits on this machine.
 
+use std::time::{Duration, Instant};
+
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::form::Form;
-use ringfort_base::checksum;
+use ringfort_base::{checksum, time};
 
 /// Forms that share a lock only wait for each other.
 const LOCKS: usize = 64;
+/// An equal submission after this time is no double click, and is checked like any other.
+const REPEAT_WINDOW: Duration = Duration::from_secs(5);
 
 pub struct Edits([Mutex<LastEdit>; LOCKS]);
 
 /// The last edit under a lock that has succeeded.
 #[derive(Default)]
-pub struct LastEdit(Option<(EditId, HeaderValue)>);
+pub struct LastEdit(Option<(EditId, Instant, HeaderValue)>);
 
-/// Equal for the same submission of the same user, while the control state has not changed.
-#[derive(PartialEq, Eq)]
-pub struct EditId {
-    digest: u64,
-    control_index: u64,
-}
+/// Equal for the same submission of the same user.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct EditId(u64);
 
 impl Default for Edits {
     fn default() -> Self {
@@ -41,12 +42,9 @@ impl Edits {
 }
 
 impl EditId {
-    pub fn new(user: &str, action: &str, fields: &Form, control_index: u64) -> Self {
+    pub fn new(user: &str, action: &str, fields: &Form) -> Self {
         let text = format!("{:?}", (user, action, &fields.0));
-        Self {
-            digest: checksum::sha256_u64(&[text.as_bytes()]),
-            control_index,
-        }
+        Self(checksum::sha256_u64(&[text.as_bytes()]))
     }
 }
 
@@ -54,12 +52,15 @@ impl LastEdit {
     /// Remembers an edit if its response is a redirect.
     pub fn record(&mut self, id: EditId, response: &Response) {
         let location = response.headers().get(header::LOCATION);
-        self.0 = location.map(|location| (id, location.clone()));
+        self.0 = location.map(|location| (id, time::mono(), location.clone()));
     }
 
     /// Repeats the response, if this edit is the last one again.
-    pub fn response_to(&self, id: &EditId) -> Option<Response> {
-        let (_, location) = self.0.as_ref().filter(|(last, _)| last == id)?;
+    pub fn response_to(&self, id: EditId) -> Option<Response> {
+        let (last, at, location) = self.0.as_ref()?;
+        if *last != id || at.elapsed() > REPEAT_WINDOW {
+            return None;
+        }
         Some(
             (
                 StatusCode::SEE_OTHER,

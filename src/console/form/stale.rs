@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use askama::filters::Safe;
 use axum::http::StatusCode;
 
 use crate::form::Form;
@@ -17,6 +18,8 @@ use ringfort_http::problem::Problem;
 
 /// The hidden field with the digests of the values that the form showed.
 pub const SHOWN_FIELD: &str = "_shown";
+pub const IDENTITY_FIELD: &str = "identity";
+pub const SECRETS_FIELD: &str = "stored";
 /// The problem code for a form that conflicts with somebody else's newer change.
 pub const CONFLICT: &str = "condition_failed";
 
@@ -29,9 +32,20 @@ pub fn digests(document: &Document<'_>, form: &PageForm) -> String {
     all.join(".")
 }
 
+/// A hidden field that [`check`] compares like a visible one. `tag` is hexadecimal.
+pub fn version_field(name: &str, tag: &str) -> Safe<String> {
+    Safe(format!(
+        r#"<input type="hidden" name="{name}" value="{tag}" data-version>"#
+    ))
+}
+
 /// Fails if the page has changed in a field that the submission would set to something else.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    let mut conflicts = editable_names(form).into_iter().filter(|name| {
+    // A replacement explains all other differences, so it is reported first.
+    let mut names = Vec::from_iter(editable_names(form));
+    names.sort_by_key(|name| *name != IDENTITY_FIELD);
+
+    let mut conflicts = names.into_iter().filter(|name| {
         let current = digest(name, form.values(document, name));
         !was_shown(submitted, &current) && current != digest(name, submitted.all(name))
     });
@@ -43,7 +57,11 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         .controls
         .iter()
         .any(|control| control.name == name && control.kind.is_visible());
-    let mut detail = if !is_visible {
+    let mut detail = if name == IDENTITY_FIELD {
+        "somebody replaced this after you opened the form; nothing was changed; check what this page shows now before you try again".into()
+    } else if name == SECRETS_FIELD {
+        "somebody changed a secret or an address that this form does not show; nothing was saved; if you enter one and save again, it replaces theirs".into()
+    } else if !is_visible {
         "somebody changed this after you opened the form; nothing was saved; check what this page shows now before you save again".into()
     } else if is_untouched(submitted, name) {
         "somebody changed this field after you opened the form; nothing was saved; the form now has their change and \

@@ -94,8 +94,8 @@ impl SettingsForms {
         }
     }
 
-    fn hidden_version(&self, setting: &SettingView) -> String {
-        self.state.hidden_version(Editable::Setting, &setting.key)
+    fn secrets_tag(&self, setting: &SettingView) -> String {
+        self.state.secrets_tag(Editable::Setting, &setting.key)
     }
 
     fn fields(&self, group: &GroupLabel) -> Vec<&SettingView> {

@@ -14,6 +14,7 @@ use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::editable::Editable;
 use ringfort_runtime::error::NodeError;
 
 const USER_PARAM: Param = Param::from_pattern(ONE);

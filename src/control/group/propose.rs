@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::error::{CheckIsLeaderError, RaftError};
+use tokio::sync::{RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::timeout;
 
 use crate::consensus::{Consensus, Proposal, ProposeError};
@@ -94,6 +95,15 @@ fn unavailable(reason: &str) -> Proposed {
 
 fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(time::mono())
+}
+
+/// Held from the leader's check of a command until its commit.
+#[expect(dead_code, reason = "the guards are only dropped")]
+enum ProposalTurn<'g> {
+    Exclusive(RwLockWriteGuard<'g, ()>),
+    Shared(RwLockReadGuard<'g, ()>),
+    /// The nodes' own records change no definition, and need not wait.
+    Unordered,
 }
 
 impl Inner {
@@ -197,6 +207,31 @@ impl Inner {
         task.await.unwrap_or(Proposed::Unknown)
     }
 
+    /// Lets a conditional command wait until no other command of an operator is under way. The
+    /// leader's check then decides its condition, so a command that has lost a race is not logged.
+    /// A repair relies on that, because it cannot check conditions after a lost entry.
+    async fn wait_for_turn(
+        &self,
+        command: &Command,
+        deadline: Instant,
+    ) -> Option<ProposalTurn<'_>> {
+        let commands = &self.operator_commands;
+
+        if command.is_conditional() {
+            let guard = timeout(time_left(deadline), commands.write()).await.ok()?;
+
+            // A command whose commit has timed out is in the log, and no longer holds the lock.
+            let next = self.last().map_or(0, |last| last.index + 1);
+            let is_applied = self.wait_until_applied(next, time_left(deadline)).await;
+            is_applied.then_some(ProposalTurn::Exclusive(guard))
+        } else if matches!(command, Command::Audited { .. }) {
+            let guard = timeout(time_left(deadline), commands.read()).await.ok()?;
+            Some(ProposalTurn::Shared(guard))
+        } else {
+            Some(ProposalTurn::Unordered)
+        }
+    }
+
     /// Validates a command, appends it to the log and waits for its commit.
     async fn propose_as_leader(self: &Arc<Self>, command: Command, deadline: Instant) -> Proposed {
         let bytes = codec::seal(0, b"", &command).len();
@@ -207,6 +242,9 @@ impl Inner {
         if let Err(failure) = self.confirm_leadership(deadline).await {
             return failure;
         }
+        let Some(_turn) = self.wait_for_turn(&command, deadline).await else {
+            return unavailable(TOO_MANY);
+        };
 
         // Try the command on a clone first, so that a refusal or a no-op is not logged. The state
         // includes everything acked, and the clone shares the parts that the command does not

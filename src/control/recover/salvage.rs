@@ -24,7 +24,6 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
-use ringfort_proto::control::precondition::LossyReplay;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
@@ -276,7 +275,6 @@ impl DamagedDirectory {
             adopted,
             unknown_buckets: None,
             lost: Vec::new(),
-            replay: LossyReplay::default(),
         };
 
         // Apply the readable entries, and record each gap between them as a loss.
@@ -371,7 +369,6 @@ struct SingleNodeRepair {
     unknown_buckets: Option<Range<u32>>,
     /// A description of each loss.
     lost: Vec<String>,
-    replay: LossyReplay,
 }
 
 impl SingleNodeRepair {
@@ -425,8 +422,6 @@ impl SingleNodeRepair {
 
     /// Applies a readable entry. After a gap, a command that fails or issues a number is dropped.
     fn apply(&mut self, entry: &LogEntry) {
-        self.replay.record(&self.current.state);
-
         let command = match &entry.content {
             EntryContent::Command(command) if self.unknown_buckets.is_some() => command,
             EntryContent::Command(_) | EntryContent::Blank | EntryContent::Members(_) => {
@@ -445,8 +440,9 @@ impl SingleNodeRepair {
         };
 
         let change = format!("the change that {}", command.describe_at(old));
-        let resolved = self.replay.resolve(Command::clone(command));
-        if let Err(refused) = raised.and_then(|()| new.apply(resolved)) {
+        // The leader logs only a command whose condition holds, but it may hold for a lost value.
+        let unconditional = Command::clone(command).unconditional();
+        if let Err(refused) = raised.and_then(|()| new.apply(unconditional)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
             let is_by_operator =

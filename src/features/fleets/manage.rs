@@ -3,6 +3,7 @@
 use std::ops::Bound;
 
 use ringfort_proto::kv::rows::Way;
+use ringfort_proto::level::Level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -218,6 +219,17 @@ impl Fleets {
         if let Some(volume) = document.volume {
             fleet::check_volume(volume)
                 .map_err(|error| Reason::Invalid.because(error.to_string()))?;
+        }
+
+        if let Some(bytes_per_hour) = document.volume
+            && self.control.state().level() >= Level::FOUR
+        {
+            let put = FleetCommand::PutWithVolume {
+                name: name.to_owned(),
+                definition,
+                bytes_per_hour,
+            };
+            return Ok(self.control.submit(caller, Command::Fleet(put)).await? == Applied::Made);
         }
 
         let put = FleetCommand::Put {

@@ -330,7 +330,10 @@ fn schema_record(state: &State, command: &SchemaCommand) -> AuditRecord {
 
 fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
     match command {
-        FleetCommand::Put { name, definition } => {
+        FleetCommand::Put { name, definition }
+        | FleetCommand::PutWithVolume {
+            name, definition, ..
+        } => {
             let action = match state.sections.fleets.get(name) {
                 Some(old) if definition.restricts(&old.definition) => Action::ChangeRights,
                 old => create_or_change(old.is_some()),

@@ -64,11 +64,7 @@ impl Command {
                 bucket_fields(&state.buckets.get(name)?.definition),
                 bucket_fields(definition),
             ),
-            Self::Fleet(FleetCommand::Put { name, definition }) => (
-                format!("fleet `{name}`"),
-                fleets::fields(&state.fleet(name).ok()?.definition),
-                fleets::fields(definition),
-            ),
+            Self::Fleet(command) => compare_fleet(command, state)?,
             Self::SetScopes { name, scopes } => {
                 let fields = |scopes| vec![("rights", scope::describe(scopes))];
                 (
@@ -191,6 +187,28 @@ fn compare_sink(
         format!("sink `{name}`"),
         before,
         sink_fields(definition, buckets.to_vec(), path_note),
+    ))
+}
+
+fn compare_fleet(command: &FleetCommand, state: &State) -> Option<(String, Fields, Fields)> {
+    let (name, definition, volume) = match command {
+        FleetCommand::Put { name, definition } => (name, definition, None),
+        FleetCommand::PutWithVolume {
+            name,
+            definition,
+            bytes_per_hour,
+        } => (name, definition, Some(*bytes_per_hour)),
+        FleetCommand::Remove { .. }
+        | FleetCommand::Block { .. }
+        | FleetCommand::Unblock { .. }
+        | FleetCommand::SetVolume { .. } => return None,
+    };
+
+    let old_volume = state.fleet_volume(name);
+    Some((
+        format!("fleet `{name}`"),
+        fleets::fields_with_volume(&state.fleet(name).ok()?.definition, old_volume),
+        fleets::fields_with_volume(definition, volume.unwrap_or(old_volume)),
     ))
 }
 

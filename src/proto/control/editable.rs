@@ -41,12 +41,17 @@ impl State {
     /// The quoted ETag of a definition, or `None` if there is no such resource.
     pub fn etag(&self, kind: Editable, name: &str) -> Option<String> {
         let digest = self.definition_digest(kind, name)?;
-        Some(format!("\"{}\"", self.keyed(digest)))
+        Some(format!("\"{}\"", self.keyed(kind, name, digest)))
     }
 
-    /// Stands in a form for what the form does not show, so that a save detects a change of it.
-    pub fn hidden_version(&self, kind: Editable, name: &str) -> String {
-        self.keyed(self.hidden_digest(kind, name))
+    /// Stands in a form for a resource's secrets, so that a save detects newer ones.
+    pub fn secrets_tag(&self, kind: Editable, name: &str) -> String {
+        self.keyed(kind, name, self.secrets_digest(kind, name))
+    }
+
+    /// Lets a form detect that its resource was removed and created again.
+    pub fn identity_tag(&self, kind: Editable, name: &str) -> String {
+        self.keyed(kind, name, self.identity_digest(kind, name))
     }
 
     /// Covers all that an operator sets, and not what changes by itself, such as a task's runs.
@@ -74,17 +79,18 @@ impl State {
             Editable::Task => digest(&self.tasks.all.get(name)?.definition),
             Editable::User => digest(&self.users.get(name)?.scopes),
         };
-        Some(digest(&(visible, self.hidden_digest(kind, name))))
+        let secrets = self.secrets_digest(kind, name);
+        Some(digest(&(
+            visible,
+            secrets,
+            self.identity_digest(kind, name),
+        )))
     }
 
-    /// Covers a resource's secrets, and what distinguishes it from a removed one of the same name.
-    fn hidden_digest(&self, kind: Editable, name: &str) -> u64 {
+    fn secrets_digest(&self, kind: Editable, name: &str) -> u64 {
         let sections = &self.sections;
-        let task_id = self.tasks.all.get(name).map(|task| task.id);
 
         match kind {
-            Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
-            Editable::Fleet => self.fleet_generation(name),
             // The path of a URL may be a secret.
             Editable::Server => {
                 let server = sections.app.servers.get(name);
@@ -95,23 +101,40 @@ impl State {
                 let secret = sections.sinks.by_name.get(name).map(|sink| &sink.secret);
                 digest(&(secret, sections.sink_authorizations.get(name)))
             }
-            Editable::Source => {
-                let secret = sections.sources.get(name).map(|source| &source.secret);
-                digest(&(secret, task_id))
-            }
-            Editable::Task => digest(&task_id),
-            Editable::User => digest(&self.users.get(name).map(|user| user.made_ms)),
+            Editable::Source => digest(&sections.sources.get(name).map(|source| &source.secret)),
+            Editable::Bucket | Editable::Fleet | Editable::Task | Editable::User => 0,
         }
     }
 
-    /// Keys a digest that leaves the cluster, so that no secret can be guessed from it.
-    fn keyed(&self, digest: u64) -> String {
+    /// Covers what distinguishes a resource from a removed one of the same name.
+    fn identity_digest(&self, kind: Editable, name: &str) -> u64 {
+        match kind {
+            Editable::Bucket => digest(&self.buckets.get(name).map(|bucket| bucket.id)),
+            Editable::Fleet => self.fleet_generation(name),
+            // Only a sink's feeds have ids, so a sink of other buckets counts as another one.
+            Editable::Sink => {
+                let sink = self.sections.sinks.by_name.get(name);
+                let feeds = sink.into_iter().flat_map(|sink| sink.feeds.values());
+                digest(&Vec::from_iter(feeds.map(|feed| feed.id)))
+            }
+            Editable::Source | Editable::Task => {
+                digest(&self.tasks.all.get(name).map(|task| task.id))
+            }
+            Editable::User => digest(&self.users.get(name).map(|user| user.made_ms)),
+            Editable::Server | Editable::Setting => 0,
+        }
+    }
+
+    /// Keys a digest that leaves the cluster, so that no secret can be guessed from it. With the
+    /// name, a secret cannot be compared with another resource's value either.
+    fn keyed(&self, kind: Editable, name: &str, digest: u64) -> String {
         let Some(identity) = &self.cluster_identity else {
             return String::new();
         };
 
+        let text = format!("{}\0{digest:x}\0{name}", kind.noun());
         let key = identity.context_secret();
-        codec::hex(&key.reveal().mac_16(&[b"definition", &digest.to_be_bytes()]))
+        codec::hex(&key.reveal().mac_16(&[b"definition", text.as_bytes()]))
     }
 }
 

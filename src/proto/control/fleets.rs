@@ -63,6 +63,12 @@ pub enum FleetCommand {
         name: String,
         bytes_per_hour: u64,
     },
+    /// `Put` and `SetVolume` under one condition. It needs level 4.
+    PutWithVolume {
+        name: String,
+        definition: Definition,
+        bytes_per_hour: u64,
+    },
 }
 
 /// Why a token with a valid signature is refused.
@@ -84,13 +90,12 @@ impl FleetCommand {
             several => format!("{} devices", several.len()),
         };
         match self {
-            Self::Put { name, definition } => {
-                let fields: Vec<_> = fields(definition)
-                    .into_iter()
-                    .map(|(field, value)| format!("{field} {value}"))
-                    .collect();
-                format!("sets fleet `{name}`: {}", fields.join("; "))
-            }
+            Self::Put { name, definition } => describe_put(name, fields(definition)),
+            Self::PutWithVolume {
+                name,
+                definition,
+                bytes_per_hour,
+            } => describe_put(name, fields_with_volume(definition, *bytes_per_hour)),
             Self::Remove { name } => format!("removes fleet `{name}`"),
             Self::Block { name, ids } => format!("blocks {} of fleet `{name}`", devices(ids)),
             Self::Unblock { name, ids } => format!("unblocks {} of fleet `{name}`", devices(ids)),
@@ -107,8 +112,25 @@ impl FleetCommand {
     }
 }
 
+fn describe_put(name: &str, fields: Vec<(&'static str, String)>) -> String {
+    let fields: Vec<_> = fields
+        .into_iter()
+        .map(|(field, value)| format!("{field} {value}"))
+        .collect();
+    format!("sets fleet `{name}`: {}", fields.join("; "))
+}
+
+pub(super) fn fields_with_volume(
+    definition: &Definition,
+    bytes_per_hour: u64,
+) -> Vec<(&'static str, String)> {
+    let mut fields = fields(definition);
+    fields.push(("volume", size::describe_limit(bytes_per_hour)));
+    fields
+}
+
 /// A definition's fields for the audit log.
-pub(super) fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
+fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
     let list = |patterns: &[Pattern]| {
         private(
             &patterns
@@ -129,6 +151,10 @@ pub(super) fn fields(definition: &Definition) -> Vec<(&'static str, String)> {
         ("write", list(&definition.write)),
         ("rate", definition.rate.to_string()),
     ]
+}
+
+fn check_volume(bytes_per_hour: u64) -> Result<(), Refused> {
+    fleet::check_volume(bytes_per_hour).map_err(|error| Reason::Invalid.because(error.to_string()))
 }
 
 impl State {
@@ -188,8 +214,7 @@ impl State {
 
     fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
         self.fleet(&name)?;
-        fleet::check_volume(bytes_per_hour)
-            .map_err(|error| Reason::Invalid.because(error.to_string()))?;
+        check_volume(bytes_per_hour)?;
         if self.fleet_volume(&name) == bytes_per_hour {
             return Ok(Applied::Unchanged);
         }
@@ -231,6 +256,22 @@ impl State {
                 name,
                 bytes_per_hour,
             } => self.set_volume(name, bytes_per_hour),
+            FleetCommand::PutWithVolume {
+                name,
+                definition,
+                bytes_per_hour,
+            } => {
+                // A refusal must leave the definition unchanged too.
+                check_volume(bytes_per_hour)?;
+
+                let of_definition = self.put_fleet(name.clone(), definition)?;
+                let of_volume = self.set_volume(name, bytes_per_hour)?;
+                Ok(if of_definition == Applied::Unchanged {
+                    of_volume
+                } else {
+                    of_definition
+                })
+            }
         }
     }
 
@@ -455,6 +496,36 @@ mod tests {
         let bytes = postcard::to_vec(&state).unwrap();
         assert!(codec::hex(&bytes).ends_with("20050201016602"));
         assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    }
+
+    #[test]
+    fn a_definition_and_its_volume_change_together_or_not_at_all() {
+        let mut state = with_fleet();
+        state.sections.format = Level::FOUR.format();
+        let with_volume = |bytes_per_hour| {
+            let Command::Fleet(FleetCommand::Put { name, definition }) = put("f", &[2], &[]) else {
+                unreachable!();
+            };
+            Command::Fleet(FleetCommand::PutWithVolume {
+                name,
+                definition,
+                bytes_per_hour,
+            })
+        };
+
+        let before = state.clone();
+        state.apply(with_volume(1)).unwrap_err();
+        assert_eq!(state, before);
+
+        assert_eq!(state.apply(with_volume(0)), Ok(Applied::Changed));
+        assert_eq!(state.fleet_volume("f"), 0);
+        assert_ne!(state.fleet("f"), before.fleet("f"));
+
+        assert_eq!(with_volume(0).level(), Level::FOUR);
+        assert_eq!(
+            codec::hex(&with_volume(0).to_bytes()),
+            "1f0501660100010200000900"
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use crate::app::AppCommand;
 use crate::applied::Applied;
+use crate::control::fleets::FleetCommand;
 use crate::control::members::MemberState;
 use crate::control::migrate;
 use crate::control::{Command, State};
@@ -39,6 +40,7 @@ impl Command {
             Self::BeginBranch { .. }
                 | Self::IfUnchanged { .. }
                 | Self::Restore(_)
+                | Self::Fleet(FleetCommand::PutWithVolume { .. })
                 | Self::App(AppCommand::Declare { .. } | AppCommand::StartArchives(_))
                 | Self::Site(SiteCommand::FollowClock { .. })
                 | Self::Source(SourceCommand::PutTable { .. })

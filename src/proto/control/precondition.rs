@@ -1,8 +1,6 @@
 //! Turns a command that replaces a definition into a compare-and-set, so that an edit cannot undo a
 //! concurrent change. The digest that a command depends on is part of the stored format.
 
-use std::collections::{BTreeSet, VecDeque};
-
 use super::editable::{Editable, digest};
 use super::fleets::FleetCommand;
 use super::schemas::SchemaCommand;
@@ -29,15 +27,12 @@ impl Command {
         }
     }
 
-    /// The digest that this command expects, and the command that depends on it.
-    fn condition(&self) -> Option<(u64, &Self)> {
-        if let Self::IfUnchanged { digest, command } = self {
-            return Some((*digest, command));
-        }
-        self.inner()?.condition()
+    pub fn is_conditional(&self) -> bool {
+        matches!(self, Self::IfUnchanged { .. }) || self.inner().is_some_and(Self::is_conditional)
     }
 
-    fn unconditional(mut self) -> Self {
+    #[must_use]
+    pub fn unconditional(mut self) -> Self {
         if let Self::Audited { command, .. } = &mut self {
             **command = Self::clone(command).unconditional();
         }
@@ -46,47 +41,6 @@ impl Command {
             *command
         } else {
             self
-        }
-    }
-}
-
-/// Racing commands are close to each other in the log, so this many states reveal a race.
-const REPLAY_STATES_MAX: usize = 256;
-
-/// Decides conditions while a log with lost entries is replayed. A condition then fails for one of
-/// two reasons: its command has lost a race and was refused, or it builds on a lost change and was
-/// accepted.
-#[derive(Default)]
-pub struct LossyReplay {
-    /// The states before the latest entries, the oldest first.
-    states: VecDeque<State>,
-    /// The digests of lost values, each of which one command has replaced.
-    replaced: BTreeSet<u64>,
-}
-
-impl LossyReplay {
-    /// Call this before every entry, also before those that precede the first lost one.
-    pub fn record(&mut self, state: &State) {
-        if self.states.len() == REPLAY_STATES_MAX {
-            self.states.pop_front();
-        }
-        self.states.push_back(state.clone());
-    }
-
-    /// Removes a command's condition if it is the first to build on a lost value.
-    pub fn resolve(&mut self, command: Command) -> Command {
-        let Some((digest, inner)) = command.condition() else {
-            return command;
-        };
-
-        let is_known = self
-            .states
-            .iter()
-            .any(|state| state.digest_of_replaced(inner) == Some(digest));
-        if !is_known && self.replaced.insert(digest) {
-            command.unconditional()
-        } else {
-            command
         }
     }
 }
@@ -124,10 +78,12 @@ impl State {
             Command::SetGroups { name, .. } => {
                 digest(&(of(Editable::User, name), self.groups_of(name)))
             }
-            Command::Fleet(FleetCommand::Put { name, .. } | FleetCommand::Remove { name }) => {
-                of(Editable::Fleet, name)
-            }
-            // This follows the same edit's `Put`, so it cannot depend on the whole definition.
+            Command::Fleet(
+                FleetCommand::Put { name, .. }
+                | FleetCommand::PutWithVolume { name, .. }
+                | FleetCommand::Remove { name },
+            ) => of(Editable::Fleet, name),
+            // This follows the same deployment's `Put`, so it cannot depend on the whole definition.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_volume(name))
             }
@@ -158,7 +114,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use super::LossyReplay;
     use crate::access::audit::record::AuditRecord;
     use crate::access::audit::{Attribution, Via};
     use crate::control::{Command, State};
@@ -199,33 +154,21 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_applies_the_first_edit_of_a_lost_value_and_no_refused_one() {
+    fn an_audited_edit_of_a_lost_value_applies_without_its_condition() {
         let mut lost = state();
         lost.apply(set("a", "lost")).unwrap();
-        let mut state = state();
-        let mut replay = LossyReplay::default();
-        let mut edit = |state: &mut State, base: &State, value| {
-            let by = Attribution {
-                name: "ops".into(),
-                via: Via::Local,
-                from: None,
-                at_ms: 1,
-            };
-            let command = set("a", value).if_unchanged_since(base).with_audit(
-                by,
-                "edits".into(),
-                AuditRecord::default(),
-            );
-            replay.record(state);
-            state.apply(replay.resolve(command)).is_ok()
+        let by = Attribution {
+            name: "ops".into(),
+            via: Via::Local,
+            from: None,
+            at_ms: 1,
         };
+        let edit = set("a", "next").if_unchanged_since(&lost);
+        let edit = edit.with_audit(by, "edits".into(), AuditRecord::default());
 
-        assert!(edit(&mut state, &lost, "first"));
-        assert!(!edit(&mut state, &lost, "its rival"));
-
-        let base = state.clone();
-        assert!(edit(&mut state, &base, "second"));
-        assert!(!edit(&mut state, &base, "its rival"));
+        assert!(edit.is_conditional());
+        state().apply(edit.clone()).unwrap_err();
+        state().apply(edit.unconditional()).unwrap();
     }
 
     #[test]

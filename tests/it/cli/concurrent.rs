@@ -135,5 +135,29 @@ async fn a_change_of_a_definition_takes_conditions() {
         let weak = format!("W/{}", etag().await);
         let removed = call(&owner, "DELETE", path, &[("if-match", &weak)], "").await;
         assert_eq!(removed.status, 204, "{path}: {}", removed.text());
+
+        assert_eq!(
+            send("PUT", ("if-none-match", "*"), &first).await,
+            201,
+            "{path}"
+        );
+        assert_ne!(etag().await, old, "{path}");
     }
+}
+
+#[tokio::test]
+async fn an_etag_does_not_reveal_that_a_secret_equals_another_setting() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = members::start(dir.path(), "n1", None).await;
+    let owner = node.owner();
+    let etag_of = async |key| {
+        let path = format!("/v1/settings/{key}");
+        call(&owner, "PUT", &path, &[], r#"{"value":"guess"}"#).await;
+
+        let shown = call(&owner, "GET", &path, &[], "").await;
+        assert_eq!(shown.json()["is_set"], true);
+        shown.header("etag").unwrap().to_owned()
+    };
+
+    assert_ne!(etag_of("mail_password").await, etag_of("site_name").await);
 }

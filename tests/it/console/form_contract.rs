@@ -395,12 +395,24 @@ async fn an_edit_is_refused_if_its_subject_was_removed_and_created_again() {
     ] {
         let send = async |method, body| call(&fixture.owner, method, path, &[], body).await.status;
         assert_eq!(send("PUT", definition).await, 201);
-        let opened = button(url, &fixture.admin.page(url).await, "Save");
+        let page = fixture.admin.page(url).await;
+        let mut opened = submissions(url, &page);
+        let is_guarded = |action: &str| {
+            ["/remove", "/password"]
+                .iter()
+                .any(|end| action.ends_with(end))
+        };
+        opened.retain(|form| is_guarded(&form.action));
+        assert!(!opened.is_empty(), "{url}");
+        opened.push(button(url, &page, "Save"));
 
         assert_eq!(send("DELETE", "").await, 204);
         assert_eq!(send("PUT", definition).await, 201);
 
-        assert_eq!(fixture.admin.submit(&opened).await.status, 412, "{url}");
+        for form in opened {
+            let status = fixture.admin.submit(&form).await.status;
+            assert_eq!(status, 412, "{}", form.action);
+        }
     }
 }
 

@@ -18,6 +18,8 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::{Command, Session, Token, User};
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::level::Level;
 
 async fn open(dir: &Path) -> Group {
     // Where one is there already, nothing is founded.
@@ -42,6 +44,37 @@ async fn give_up_at_the_first_wait(proposal: Proposal<'_>) {
         Poll::Ready(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_command_that_loses_a_race_for_its_condition_is_not_logged() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = open(dir.path()).await;
+    group.propose(begin()).await.unwrap();
+    let raise = Command::RaiseLevel(Level::FOUR.format().unwrap());
+    group.propose(raise).await.unwrap();
+    group.propose(put("first")).await.unwrap();
+
+    for round in 0..20 {
+        let (next, base) = group.view();
+        let name = format!("b{round}");
+        let rivals = [1, 2].map(|n| {
+            let definition = Definition {
+                n,
+                r: 1,
+                w: 1,
+                ..Definition::default()
+            };
+            let name = name.clone();
+            Command::PutBucket { name, definition }.if_unchanged_since(&base)
+        });
+
+        let [one, other] = rivals.map(|command| group.propose(command));
+        let (one, other) = tokio::join!(one, other);
+
+        assert_ne!(one.is_ok(), other.is_ok());
+        assert_eq!(group.view().0, next + 1);
+    }
 }
 
 #[tokio::test]
