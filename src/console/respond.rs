@@ -368,14 +368,20 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
         if element.get("action").as_deref() != Some(&current_url) {
             fields += &hidden(PAGE_FIELD, &current_url);
         }
-        if is_edit {
-            fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
-        } else if form
+        let has_version = form
             .controls
             .iter()
-            .any(|control| control.kind == ControlKind::Version)
-        {
+            .any(|control| control.kind == ControlKind::Version);
+        if is_edit {
+            fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
+        } else if has_version {
             fields += &hidden(VERSIONED_FIELD, "");
+        }
+
+        // After Back, a browser would restore old values beside the new page's hidden fields, and a
+        // save would undo somebody's change.
+        if is_edit || has_version {
+            document[form.element].set("autocomplete", "off");
         }
         document.prepend(form.element, fields);
     }

@@ -41,9 +41,9 @@ pub fn version_field(name: &str, tag: &str) -> Safe<String> {
 
 /// Fails if the page has changed in a field that the submission would set to something else.
 pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Result<(), Problem> {
-    // A replacement explains all other differences, so it is reported first.
+    // A replacement explains all other differences, and a visible one says more than a secret.
     let mut names = Vec::from_iter(editable_names(form));
-    names.sort_by_key(|name| *name != IDENTITY_FIELD);
+    names.sort_by_key(|name| (*name != IDENTITY_FIELD, *name == SECRETS_FIELD));
 
     let mut conflicts = names.into_iter().filter(|name| {
         let current = digest(name, form.values(document, name));

@@ -94,6 +94,12 @@ impl SettingsForms {
         }
     }
 
+    /// Whether the form hides the value, or the password or signature of its URL.
+    fn has_secret(&self, setting: &SettingView) -> bool {
+        let stored = self.state.sections.settings.get(&*setting.key);
+        setting.is_secret || stored.map(Secret::reveal) != setting.value.as_deref()
+    }
+
     fn secrets_tag(&self, setting: &SettingView) -> String {
         self.state.secrets_tag(Editable::Setting, &setting.key)
     }

@@ -221,6 +221,28 @@ async fn an_admin_adds_changes_and_removes_people() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_back_a_form_shows_the_current_values() {
+    let house = House::empty().await;
+    house.sign_in().await;
+    let (browser, owner) = (&house.browser, house.node.owner());
+    let set_scope = async |scope| {
+        let body = format!(r#"{{"scopes":["{scope}"]}}"#);
+        let reply = call(&owner, "PUT", "/v1/users/other", &[], body).await;
+        assert!(reply.status < 300, "{reply:?}");
+    };
+    set_scope("admin").await;
+    house.go("/settings/users/other").await;
+    house.go("/members").await;
+
+    set_scope("observe").await;
+    browser.run("history.back()", &[]).await;
+
+    let checked = "return location.pathname.endsWith('/other') && document.readyState === 'complete' \
+        && [...document.querySelectorAll('#rights :checked')].map((box) => box.value).join()";
+    assert_eq!(browser.until("the form", checked).await, "observe");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_is_shown_once_works_and_is_removed() {
     let house = House::empty().await;
     house.sign_in().await;
