@@ -6,7 +6,6 @@ use std::cmp::Ordering;
 use serde_json::value::RawValue;
 
 use crate::data::{self, find};
-use ringfort_base::search::Phrase;
 use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -116,7 +115,7 @@ impl Condition {
         }
 
         match self.test {
-            Test::Contains => find::contains(object, &self.path, &Phrase::new(&self.text)),
+            Test::Contains => find::TextSearch::new(&self.text).is_in(object, &self.path),
             Test::Is => self.any(object, Ordering::is_eq),
             Test::IsNot => !self.any(object, Ordering::is_eq),
             Test::AtLeast => self.any(object, Ordering::is_ge),

@@ -114,26 +114,68 @@ pub enum Method {
     Scan(u64),
 }
 
-fn has_text(value: &Value, phrase: &Phrase) -> bool {
-    match value {
-        Value::String(text) => phrase.is_in(text),
-        Value::Array(elements) => elements.iter().any(|element| has_text(element, phrase)),
-        Value::Object(members) => members.values().any(|member| has_text(member, phrase)),
-        Value::Null => false,
-        Value::Bool(_) | Value::Number(_) => phrase.is_in(&value.to_string()),
-    }
+/// A text that the user has typed, or has copied from a cell.
+pub struct TextSearch {
+    phrase: Phrase,
+    /// Whether it is written as a cell shows a value that is no plain string: `19.90`, `["a"]`,
+    /// `null`, or with escapes.
+    is_notation: bool,
 }
 
-/// Whether a value, or its field at this path, has the phrase.
-pub fn contains(object: &Object, path: &[String], phrase: &Phrase) -> bool {
-    let now_ms = WallTime::now().as_millis();
-    let mut found = object
-        .siblings
-        .iter()
-        .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
-    found.any(|json| {
-        serde_json::from_str(json).map_or_else(|_| phrase.is_in(json), |it| has_text(&it, phrase))
-    })
+impl TextSearch {
+    pub fn new(typed: &str) -> Self {
+        // A long cell is cut.
+        let text = typed.trim().trim_end_matches('…');
+        let is_decimal = text.contains(['.', 'e', 'E']) && text.parse::<f64>().is_ok();
+
+        Self {
+            phrase: Phrase::new(if text.is_empty() { typed } else { text }),
+            is_notation: is_decimal || text == "null" || text.contains(['[', '{', '\\']),
+        }
+    }
+
+    /// Whether a value, or its field at this path, has the text.
+    pub fn is_in(&self, object: &Object, path: &[String]) -> bool {
+        let now_ms = WallTime::now().as_millis();
+        let mut found = object
+            .siblings
+            .iter()
+            .filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
+        found.any(|json| self.is_in_json(json))
+    }
+
+    fn is_in_json(&self, json: &str) -> bool {
+        let Ok(value) = serde_json::from_str(json) else {
+            return self.is_in_text(json);
+        };
+        // Other texts are not searched in the JSON as it is written, where they would match names.
+        self.is_in_value(&value) || (self.is_notation && self.phrase.is_in(json))
+    }
+
+    fn is_in_value(&self, value: &Value) -> bool {
+        match value {
+            Value::String(text) => self.is_in_text(text),
+            Value::Array(elements) => elements.iter().any(|element| self.is_in_value(element)),
+            Value::Object(members) => members.values().any(|member| self.is_in_value(member)),
+            Value::Null => false,
+            Value::Bool(_) | Value::Number(_) => self.phrase.is_in(&value.to_string()),
+        }
+    }
+
+    fn is_in_text(&self, text: &str) -> bool {
+        if self.phrase.is_in(text) {
+            return true;
+        }
+        if !self.is_notation {
+            return false;
+        }
+
+        let mut shown = String::new();
+        for character in text.chars() {
+            crate::data::push_visible(&mut shown, character);
+        }
+        self.phrase.is_in(&shown)
+    }
 }
 
 impl Filter<'_> {
@@ -206,11 +248,11 @@ impl Filter<'_> {
             after: self.after.unwrap_or_default().to_vec(),
             way: Way::Forward,
         };
-        let phrase = Phrase::new(self.text);
+        let search = TextSearch::new(self.text);
         let has_text = |key: &[u8], object: &Object| match self.path {
-            None if phrase.is_empty() => true,
-            Some(path) => contains(object, path, &phrase),
-            None => contains(object, &[], &phrase) || phrase.is_in(&String::from_utf8_lossy(key)),
+            None if search.phrase.is_empty() => true,
+            Some(path) => search.is_in(object, path),
+            None => search.is_in(object, &[]) || search.is_in_text(&String::from_utf8_lossy(key)),
         };
         let test =
             |key: &[u8], object: &Object| has_text(key, object) && self.meets_conditions(object);
@@ -266,5 +308,21 @@ impl Filter<'_> {
                 )
                 .await?;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TextSearch;
+
+    #[test]
+    fn a_copied_cell_finds_its_value_and_a_word_finds_no_name() {
+        let json = r#"{"price":19.90,"tags":["red","blue"],"due":null,"note":"a\nb\u00a0c long"}"#;
+        let finds = |typed| TextSearch::new(typed).is_in_json(json);
+
+        for cell in ["19.90", r#"["red","blue"]"#, "null", r"a\nb\u{a0}c lo…"] {
+            assert!(finds(cell), "{cell}");
+        }
+        assert!(!finds("price"));
     }
 }

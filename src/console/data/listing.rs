@@ -7,7 +7,6 @@ use crate::data::survey::{Budget, KeyScope, Survey};
 use crate::data::table::{self, Entry, Table};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
-use ringfort_base::search::Phrase;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::{Bounds, Found, Range};
@@ -350,10 +349,10 @@ fn column_with(text: &str, found: &Found, entries: &[Entry]) -> Option<Column> {
 
     let first = found.rows.first()?.1.as_deref()?;
     let (columns, _) = table::columns(entries.get(..1)?, None);
-    let phrase = Phrase::new(text);
+    let search = find::TextSearch::new(text);
     columns
         .into_iter()
-        .find(|column| !column.path.is_empty() && find::contains(first, &column.path, &phrase))
+        .find(|column| !column.path.is_empty() && search.is_in(first, &column.path))
 }
 
 fn position(way: &str, key: Option<Vec<u8>>) -> Option<String> {
