@@ -75,6 +75,16 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
         .unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
 }
 
+/// The ETags of a write's `If-Match`, if it has that header. A proxy that compresses marks an ETag
+/// as weak, but it still names the stored version.
+pub(crate) fn if_match(headers: &HeaderMap) -> Option<Vec<String>> {
+    let listed = comma_separated(headers, "if-match");
+    let etags = listed
+        .iter()
+        .map(|etag| etag.trim_start_matches("W/").to_owned());
+    (!listed.is_empty()).then(|| etags.collect())
+}
+
 /// Returns the items of a comma-separated header, from all its occurrences.
 pub(crate) fn comma_separated(headers: &HeaderMap, name: &str) -> Vec<String> {
     let items = headers

@@ -270,12 +270,10 @@ pub(crate) fn parse_write_options(
         ));
     }
 
-    let etags = text(headers, &header::IF_MATCH)?
-        .map(|list| list.split(',').map(|etag| etag.trim().to_owned()).collect());
     Ok(WriteOptions {
         context: text(headers, &CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
-        if_match: etags,
+        if_match: crate::headers::if_match(headers),
         if_older_than: None,
         idempotency: scoped_idempotency_key(headers, caller)?,
         ttl_ms: query.ttl_ms("ttl")?,

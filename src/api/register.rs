@@ -295,7 +295,7 @@ async fn save(
 ) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
     let fence = parse_fence(&headers)?;
-    let Some(etags) = headers::text(&headers, &header::IF_MATCH)? else {
+    let Some(etags) = headers::if_match(&headers) else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
             nothing was changed";
         return Err(Problem::new(
@@ -304,10 +304,6 @@ async fn save(
             detail,
         ));
     };
-    let etags: Vec<String> = etags
-        .split(',')
-        .map(|etag| etag.trim().to_owned())
-        .collect();
 
     let content_type = headers::content_type(&headers)?;
     headers::reject_content_range(&headers)?;

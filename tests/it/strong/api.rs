@@ -100,7 +100,9 @@ async fn conditions_hold([a, b, c]: &[Client; 3]) {
         let read = get(c, &format!("s/k{query}")).await;
         assert_eq!((read.text(), etag(&read)), ("one", etag(&first)), "{query}");
     }
-    let of_first = [("if-match", etag(&first))];
+    // As a proxy that compresses passes it on.
+    let weak = format!("W/{}", etag(&first));
+    let of_first = [("if-match", weak.as_str())];
     let second = put(b, "s/k", &of_first, "one").await;
     assert_ne!(
         etag(&second),
