@@ -24,6 +24,7 @@ use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::verdict::{State, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_proto::alarm_code::Code;
+use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.
@@ -91,6 +92,15 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     };
     for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
+    }
+
+    // A machine that has left does not know the state of the others.
+    if status
+        .alarms
+        .iter()
+        .any(|alarm| alarm.code == Code::Removed.name())
+    {
+        return Ok(());
     }
 
     for (node, why) in all.iter().flat_map(|all| &all.unanswered) {
@@ -177,6 +187,11 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
         } else {
             String::new()
         };
+        let part = match machine.part {
+            MemberState::Joining => ", joining",
+            MemberState::Leaving => ", leaving",
+            MemberState::Member | MemberState::Removed => "",
+        };
         let age = ago(&machine.since);
         let duration = if machine.id == responder {
             format!("for {age}")
@@ -186,7 +201,7 @@ fn table(machines: &[MemberView], responder: NodeId) -> Vec<Vec<String>> {
 
         vec![
             machine.name.clone(),
-            format!("{} {duration}{serving}", machine.state.label()),
+            format!("{} {duration}{serving}{part}", machine.state.label()),
             shown(figures.map(|it| format!("{}/s", it.requests_per_s))),
             shown(figures.map(|it| format!("{} %", it.load))),
             shown(figures.map(|it| units::size(it.disk_free))),

@@ -70,6 +70,9 @@ impl Ring {
                 (0, "a machine has lost some of its copies to damage".to_owned())
             }
             (Some((None, cause)), _) => (0, data_reason(cause)),
+            (Some((Some(0), _)), Some(_)) if let Some((name, 1)) = self.fewest_copies() => {
+                (0, format!("bucket `{name}` has only one copy of each value"))
+            }
             (Some((Some(0), _)), Some(_)) => {
                 (0, "if one more machine fails, some requests are refused until it is back; nothing is lost".to_owned())
             }
@@ -91,6 +94,15 @@ impl Ring {
             next: text,
             page,
         }
+    }
+
+    /// The name and the `n` of the bucket that keeps the fewest copies.
+    pub fn fewest_copies(&self) -> Option<(String, u8)> {
+        let state = self.control.state();
+        let (name, bucket) = state
+            .user_buckets()
+            .min_by_key(|(_, bucket)| bucket.definition.n)?;
+        Some((name.clone(), bucket.definition.n))
     }
 
     /// Whether a member lacks some of its copies. `ScrubFailed` and `CorruptRecord` count only

@@ -74,6 +74,8 @@ struct OverviewView {
     /// If the cluster cannot lose any machine, the advice on what to do and the path of its page.
     redundancy_advice: Option<(String, String)>,
     is_single_machine: bool,
+    /// A bucket that keeps only one copy.
+    unreplicated_bucket: Option<String>,
     tiles: Vec<MachineTile>,
     more_machines: usize,
     totals: Totals,
@@ -244,6 +246,10 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
         redundancy_advice: (survives.machines == 0 && !lacks_quorum)
             .then(|| (show::sentence(&survives.next), survives.page)),
         is_single_machine: machines == 1,
+        unreplicated_bucket: node
+            .ring
+            .fewest_copies()
+            .and_then(|(name, n)| (n == 1).then_some(name)),
         more_machines: machines - tiles.len(),
         tiles,
         totals: totals(node, &activity),
@@ -313,6 +319,12 @@ fn totals(node: &Node, activity: &Activity) -> Totals {
         .max();
     let copies = match (complete == expected, eta_max_s) {
         (true, _) if per_key == 1 => "One copy of everything, on one machine".to_owned(),
+        (true, _)
+            if let Some((name, n)) = node.ring.fewest_copies()
+                && usize::from(n) < per_key =>
+        {
+            format!("Up to {per_key} copies, on different machines; bucket {name} has {n}")
+        }
         (true, _) => format!("{per_key} copies of everything, on different machines"),
         (false, _) if node.handoff.pause().is_some() => "Copying is paused".to_owned(),
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),

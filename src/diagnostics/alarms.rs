@@ -324,6 +324,11 @@ impl Alarms {
             finding.facts.machine = Some(name.clone());
         }
 
+        // The members do not respond to a node that has left, so it knows nothing of the cluster.
+        if self.control.check_membership().is_err() {
+            return found;
+        }
+
         found.extend(self.cluster_findings());
         found.extend(
             self.subsystems
@@ -640,10 +645,7 @@ impl Alarms {
     pub(crate) fn cluster_findings(&self) -> Vec<Finding> {
         let state = self.control.state();
         let mut found = self.quorum_findings(&state);
-        // The members do not respond to a node that has left, although they are up.
-        if self.control.check_membership().is_ok() {
-            found.extend(self.peer_findings(&state));
-        }
+        found.extend(self.peer_findings(&state));
 
         if let Some(pause) = self.handoff.pause()
             && !is_synced(&state)

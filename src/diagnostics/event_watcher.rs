@@ -116,6 +116,18 @@ impl EventWatcher {
             }
             log_members(&mut presence, &after);
 
+            // A node that joins replays the cluster's past, which must not be dated to now.
+            if !before.members.contains_key(&self.cluster.who.node) {
+                state = self.control.state();
+                last_audit_seq = state.audit_chain(Chain::All).head().seq;
+                before = ClusterSnapshot {
+                    alarms: before.alarms,
+                    recovering: before.recovering,
+                    ..after
+                };
+                continue;
+            }
+
             let mut events = self.commands_after(&mut last_audit_seq);
             events.extend(event::between(&before, &after));
 

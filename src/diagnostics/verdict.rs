@@ -83,6 +83,8 @@ struct Evidence<'e> {
     names: BTreeMap<NodeId, String>,
     crash: Option<&'e Short>,
     all_drained: bool,
+    /// Whether this machine is no longer a member.
+    has_left: bool,
 }
 
 /// The conclusion that is drawn from one part of the evidence.
@@ -153,6 +155,7 @@ impl Verdicts {
             names: self.control.node_names(),
             crash: snapshot.and_then(|it| it.crash.as_ref()),
             all_drained: self.cluster.is_all_drained(),
+            has_left: self.control.check_membership().is_err(),
         };
         Verdict {
             causes: snapshot
@@ -240,7 +243,12 @@ impl Evidence<'_> {
             ..counted.clone()
         };
 
-        if counted.state == State::Failing {
+        if self.has_left {
+            overridden(
+                State::Failing,
+                "Requests to this machine fail, because it is no longer a member of the cluster.",
+            )
+        } else if counted.state == State::Failing {
             counted
         } else if has_alarm(Code::NoQuorum) {
             overridden(

@@ -15,6 +15,8 @@ pub fn check(node: &Node) -> Result<(), Problem> {
     let unavailable =
         |code, detail: String| Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail));
 
+    node.control.check_membership()?;
+
     if node.stopping.has_begun() {
         unavailable("draining", "this node is stopping; use another".to_owned())
     } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {

@@ -560,7 +560,7 @@ fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut
     if !is_moving && (previous.both + previous.read_next > 0 || previous.planned != planned) {
         events.push(Event::of_cluster(
             Kind::LayoutAtRest,
-            "all data is in place".to_owned(),
+            "all parts of the data are read from their new machines".to_owned(),
         ));
     }
 }

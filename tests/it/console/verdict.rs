@@ -10,7 +10,7 @@ use crate::support::console::Browser;
 use crate::support::html_forms::links;
 use crate::support::metrics::metric;
 use crate::support::timing::{TIMEOUT, eventually_within};
-use crate::support::{Node, call, client, eventually, faults};
+use crate::support::{Node, call, cli, client, eventually, faults, members};
 
 #[tokio::test]
 async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
@@ -184,4 +184,42 @@ async fn mistyped_commands_are_no_failure_of_background_work() {
     })
     .await;
     assert_eq!(verdict["state"], "notice", "{verdict}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_overview_promises_no_copies_that_a_bucket_lacks() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("thin", json!({ "n": 1 })).await;
+
+    let overview = call(&cluster.owner(0), "GET", "/", &[], "").await;
+
+    assert!(overview.text().contains("<bdi>thin</bdi>"));
+    assert!(!overview.text().contains("nothing is lost"));
+    assert!(!overview.text().contains("copies of everything"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_that_has_left_reports_only_that() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = members::cluster(dir.path(), 4).await;
+    members::settled(&nodes).await;
+    let left = cli::run(&nodes[0], &["leave", "n4"]);
+    assert_eq!(left.code, 0, "{left:?}");
+
+    let owner = nodes[3].owner();
+    eventually_within(2 * TIMEOUT, "all peers seem down", async || {
+        let states = members::states(&nodes[3]).await;
+        (states.iter().filter(|state| *state == "down").count() == 3).then_some(())
+    })
+    .await;
+
+    let status = get(&owner, "status").await;
+    let codes = status["alarms"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|alarm| &alarm["code"]);
+    assert!(codes.eq([&json!("removed")]), "{status}");
+    let ready = call(&owner, "GET", "/readyz", &[], "").await;
+    assert_eq!(ready.problem(), (503, "not_a_member".to_owned()));
 }

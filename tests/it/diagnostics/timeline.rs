@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::console::Browser;
-use crate::support::members::{cluster, owned_by};
+use crate::support::members::{self, cluster, owned_by};
 use crate::support::timeline::{chain, entries};
 use crate::support::{self, Node, call, command, ended, eventually};
 
@@ -369,4 +369,27 @@ async fn the_newest_entry_is_shown_after_more_than_a_page_of_changes() {
         reply.text().contains("`newest`").then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_machine_that_joins_records_no_earlier_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = members::start(dir.path(), "n1", None).await;
+    call(&first.owner(), "PUT", "/v1/buckets/earlier", &[], "{}").await;
+    let invite = members::invite(&first).await;
+    let second = members::start(dir.path(), "n2", Some(&invite)).await;
+    members::get(&second, "/v1/settings/may_call").await;
+
+    call(&first.owner(), "PUT", "/v1/buckets/later", &[], "{}").await;
+
+    let seen_by = async |bucket: &str| {
+        let all = entries(&second.owner(), "limit=500").await?;
+        let is_it = |entry: &&Value| entry["text"].as_str().unwrap().contains(bucket);
+        Some(all.iter().find(is_it)?["told_by"].as_array()?.len())
+    };
+    eventually("both machines", async || {
+        (seen_by("`later`").await? == 2).then_some(())
+    })
+    .await;
+    assert_eq!(seen_by("`earlier`").await, Some(1));
 }
