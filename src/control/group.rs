@@ -54,6 +54,9 @@ mod tests;
 
 pub use membership::ReconcileError;
 
+/// Resources that share one of these locks only wait for each other.
+const TURN_LOCKS: usize = 256;
+
 /// A snapshot is triggered after this many bytes have been written to the control journal.
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
 /// The number of log entries that are kept after a snapshot, so that a briefly absent node catches
@@ -116,7 +119,7 @@ struct Inner {
     /// Limits the pending commands to `CONTROL_PROPOSALS_MAX`.
     proposal_permits: Arc<Semaphore>,
     /// See [`Self::wait_for_turn`].
-    operator_commands: tokio::sync::RwLock<()>,
+    turns: [tokio::sync::RwLock<()>; TURN_LOCKS],
     poison: Poison,
     closing: AtomicBool,
 }
@@ -263,7 +266,7 @@ impl Group {
             match_indexes,
             link,
             transfers: Mutex::default(),
-            operator_commands: tokio::sync::RwLock::default(),
+            turns: std::array::from_fn(|_| tokio::sync::RwLock::default()),
             writer,
             copy: OnceLock::new(),
             view,

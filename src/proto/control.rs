@@ -64,6 +64,7 @@ pub mod precondition;
 pub mod recovery;
 mod registers;
 pub mod replace;
+pub mod replay;
 pub mod restore;
 pub mod schemas;
 pub mod settings;

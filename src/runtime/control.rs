@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::caller::{Caller, access_revoked_error};
 use crate::control::catch_ups::CatchUps;
@@ -17,7 +17,7 @@ use crate::control::view::View;
 use crate::error::NodeError;
 use crate::peer_status::PeerStatuses;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CONTROL_TIMEOUT;
+use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
@@ -177,7 +177,7 @@ impl Control {
         // Without a majority, the waiting requests fail together and not one after the other.
         let mut lock = pin!(self.edits.lock());
         let _guard = loop {
-            self.group.catch_up().await?;
+            self.catch_up_after_election().await?;
             if let Ok(guard) = timeout(CONTROL_TIMEOUT, &mut lock).await {
                 break guard;
             }
@@ -194,6 +194,17 @@ impl Control {
                     self.group.catch_up().await?;
                 }
                 result => return result,
+            }
+        }
+    }
+
+    /// Catches up with the leader, and waits for one as long as a proposal does.
+    async fn catch_up_after_election(&self) -> Result<(), NodeError> {
+        let deadline = time::mono() + CONTROL_TIMEOUT;
+        loop {
+            match self.group.catch_up().await {
+                Err(_) if time::mono() < deadline => sleep(CONTROL_HEARTBEAT).await,
+                result => return Ok(result?),
             }
         }
     }

@@ -19,7 +19,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
     CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT,
 };
-use ringfort_base::{codec, time};
+use ringfort_base::{checksum, codec, time};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::{Command, State};
 
@@ -102,7 +102,7 @@ fn time_left(deadline: Instant) -> Duration {
 enum ProposalTurn<'g> {
     Exclusive(RwLockWriteGuard<'g, ()>),
     Shared(RwLockReadGuard<'g, ()>),
-    /// The nodes' own records change no definition, and need not wait.
+    /// The command changes no definition.
     Unordered,
 }
 
@@ -207,7 +207,7 @@ impl Inner {
         task.await.unwrap_or(Proposed::Unknown)
     }
 
-    /// Lets a conditional command wait until no other command of an operator is under way. The
+    /// Lets a conditional command wait until no other change of its resource is under way. The
     /// leader's check then decides its condition, so a command that has lost a race is not logged.
     /// A repair relies on that, because it cannot check conditions after a lost entry.
     async fn wait_for_turn(
@@ -215,7 +215,11 @@ impl Inner {
         command: &Command,
         deadline: Instant,
     ) -> Option<ProposalTurn<'_>> {
-        let commands = &self.operator_commands;
+        let Some(key) = command.conflict_key() else {
+            return Some(ProposalTurn::Unordered);
+        };
+        let [byte, ..] = checksum::sha256_u64(&[key.as_bytes()]).to_le_bytes();
+        let commands = self.turns.get(usize::from(byte))?;
 
         if command.is_conditional() {
             let guard = timeout(time_left(deadline), commands.write()).await.ok()?;
@@ -224,11 +228,9 @@ impl Inner {
             let next = self.last().map_or(0, |last| last.index + 1);
             let is_applied = self.wait_until_applied(next, time_left(deadline)).await;
             is_applied.then_some(ProposalTurn::Exclusive(guard))
-        } else if matches!(command, Command::Audited { .. }) {
+        } else {
             let guard = timeout(time_left(deadline), commands.read()).await.ok()?;
             Some(ProposalTurn::Shared(guard))
-        } else {
-            Some(ProposalTurn::Unordered)
         }
     }
 

@@ -24,6 +24,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
+use ringfort_proto::control::replay::LossyReplay;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
@@ -275,6 +276,7 @@ impl DamagedDirectory {
             adopted,
             unknown_buckets: None,
             lost: Vec::new(),
+            replay: None,
         };
 
         // Apply the readable entries, and record each gap between them as a loss.
@@ -369,6 +371,8 @@ struct SingleNodeRepair {
     unknown_buckets: Option<Range<u32>>,
     /// A description of each loss.
     lost: Vec<String>,
+    /// Present from the first lost entry on.
+    replay: Option<LossyReplay>,
 }
 
 impl SingleNodeRepair {
@@ -392,6 +396,7 @@ impl SingleNodeRepair {
     fn begin_gap(&mut self, identity: JournalIdentity) -> Result<(), JournalError> {
         let state = &mut self.current.state;
         if self.unknown_buckets.is_none() {
+            self.replay = Some(LossyReplay::new(state));
             let first = state.next_bucket;
             state.skip_lost_ids(self.adopted);
             self.unknown_buckets = Some(first..state.next_bucket);
@@ -422,11 +427,8 @@ impl SingleNodeRepair {
 
     /// Applies a readable entry. After a gap, a command that fails or issues a number is dropped.
     fn apply(&mut self, entry: &LogEntry) {
-        let command = match &entry.content {
-            EntryContent::Command(command) if self.unknown_buckets.is_some() => command,
-            EntryContent::Command(_) | EntryContent::Blank | EntryContent::Members(_) => {
-                return apply(&mut self.current, entry);
-            }
+        let (EntryContent::Command(command), Some(replay)) = (&entry.content, &self.replay) else {
+            return apply(&mut self.current, entry);
         };
         self.current.last = Some(entry.id);
 
@@ -440,9 +442,8 @@ impl SingleNodeRepair {
         };
 
         let change = format!("the change that {}", command.describe_at(old));
-        // The leader logs only a command whose condition holds, but it may hold for a lost value.
-        let unconditional = Command::clone(command).unconditional();
-        if let Err(refused) = raised.and_then(|()| new.apply(unconditional)) {
+        let adapted = replay.adapt(old, Command::clone(command));
+        if let Err(refused) = raised.and_then(|()| new.apply(adapted)) {
             // Report only an operator's changes. The node's own records, such as the runs of a
             // task, would be too many.
             let is_by_operator =

@@ -27,21 +27,64 @@ impl Command {
         }
     }
 
+    /// Whether the command is refused if its resource has changed.
     pub fn is_conditional(&self) -> bool {
+        if let Self::Document(DocumentCommand::Put { draft, .. }) = self {
+            return draft.based_on.is_some();
+        }
         matches!(self, Self::IfUnchanged { .. }) || self.inner().is_some_and(Self::is_conditional)
     }
 
-    #[must_use]
-    pub fn unconditional(mut self) -> Self {
-        if let Self::Audited { command, .. } = &mut self {
-            **command = Self::clone(command).unconditional();
+    /// A name that is equal for all commands that can break each other's conditions.
+    pub fn conflict_key(&self) -> Option<&str> {
+        let command = self.innermost();
+        if let Self::Document(
+            DocumentCommand::Put { name, .. } | DocumentCommand::Cancel { name, .. },
+        )
+        | Self::SetGroups { name, .. }
+        | Self::Fleet(FleetCommand::SetVolume { name, .. }) = command
+        {
+            return Some(name);
         }
+        if matches!(command, Self::Set(_)) {
+            return Some("settings");
+        }
+        command.edited().map(|(_, name)| name)
+    }
 
-        if let Self::IfUnchanged { command, .. } = self {
-            *command
-        } else {
-            self
-        }
+    /// The definition that this command replaces or removes as a whole.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other command does")]
+    pub(super) fn edited(&self) -> Option<(Editable, &str)> {
+        Some(match self {
+            Self::PutBucket { name, .. }
+            | Self::RemoveBucket { name }
+            | Self::Schema(
+                SchemaCommand::PutMap { name, .. } | SchemaCommand::PutByPrefix { name, .. },
+            ) => (Editable::Bucket, name),
+            Self::PutUser { name, .. }
+            | Self::SetScopes { name, .. }
+            | Self::RemoveUser { name } => (Editable::User, name),
+            Self::Fleet(
+                FleetCommand::Put { name, .. }
+                | FleetCommand::PutWithVolume { name, .. }
+                | FleetCommand::Remove { name },
+            ) => (Editable::Fleet, name),
+            Self::Task(TaskCommand::Put { name, .. } | TaskCommand::Remove { name }) => {
+                (Editable::Task, name)
+            }
+            Self::Source(
+                SourceCommand::Put { name, .. }
+                | SourceCommand::PutTable { name, .. }
+                | SourceCommand::Remove { name },
+            ) => (Editable::Source, name),
+            Self::Sink(
+                SinkCommand::Put { name, .. }
+                | SinkCommand::PutAuthorized { name, .. }
+                | SinkCommand::Remove { name },
+            ) => (Editable::Sink, name),
+            Self::App(AppCommand::SetServer { name, .. }) => (Editable::Server, name),
+            _ => return None,
+        })
     }
 }
 
@@ -58,64 +101,35 @@ impl State {
     }
 
     /// The digest of the value that a command would replace, or of its absence.
-    #[expect(
-        clippy::wildcard_enum_match_arm,
-        reason = "no other command replaces a definition"
-    )]
-    fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
-        let of = |kind, name| digest(&self.definition_digest(kind, name));
-
+    #[expect(clippy::wildcard_enum_match_arm, reason = "`edited` names the others")]
+    pub(super) fn digest_of_replaced(&self, command: &Command) -> Option<u64> {
         Some(match command {
-            Command::PutBucket { name, .. }
-            | Command::RemoveBucket { name }
-            | Command::Schema(
-                SchemaCommand::PutMap { name, .. } | SchemaCommand::PutByPrefix { name, .. },
-            ) => of(Editable::Bucket, name),
-            Command::PutUser { name, .. }
-            | Command::SetScopes { name, .. }
-            | Command::RemoveUser { name } => of(Editable::User, name),
             // An edit sets the groups before the scopes, so it is refused before it sets either.
             Command::SetGroups { name, .. } => {
-                digest(&(of(Editable::User, name), self.groups_of(name)))
+                let user = self.definition_digest(Editable::User, name);
+                digest(&(user, self.groups_of(name)))
             }
-            Command::Fleet(
-                FleetCommand::Put { name, .. }
-                | FleetCommand::PutWithVolume { name, .. }
-                | FleetCommand::Remove { name },
-            ) => of(Editable::Fleet, name),
-            // This follows the same deployment's `Put`, so it cannot depend on the whole definition.
+            // This follows the same deployment's `Put`, so it cannot depend on the whole
+            // definition.
             Command::Fleet(FleetCommand::SetVolume { name, .. }) => {
                 digest(&self.fleet_volume(name))
             }
-            Command::Task(TaskCommand::Put { name, .. } | TaskCommand::Remove { name }) => {
-                of(Editable::Task, name)
-            }
-            Command::Source(
-                SourceCommand::Put { name, .. }
-                | SourceCommand::PutTable { name, .. }
-                | SourceCommand::Remove { name },
-            ) => of(Editable::Source, name),
-            Command::Sink(
-                SinkCommand::Put { name, .. }
-                | SinkCommand::PutAuthorized { name, .. }
-                | SinkCommand::Remove { name },
-            ) => of(Editable::Sink, name),
-            Command::App(AppCommand::SetServer { name, .. }) => of(Editable::Server, name),
             Command::Document(DocumentCommand::Put { name, .. }) => {
                 let document = self.sections.documents.all.get(name);
                 digest(&document.map(|document| document.last_number()))
             }
             // Settings depend on each other, as a relay and its password do.
             Command::Set(_) => digest(&self.sections.settings),
-            _ => return None,
+            _ => {
+                let (kind, name) = command.edited()?;
+                digest(&self.definition_digest(kind, name))
+            }
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::access::audit::record::AuditRecord;
-    use crate::access::audit::{Attribution, Via};
     use crate::control::{Command, State};
     use crate::level::Level;
     use crate::refusal::{Reason, Refused};
@@ -151,24 +165,6 @@ mod tests {
             })
         ));
         assert_eq!(state, after_first);
-    }
-
-    #[test]
-    fn an_audited_edit_of_a_lost_value_applies_without_its_condition() {
-        let mut lost = state();
-        lost.apply(set("a", "lost")).unwrap();
-        let by = Attribution {
-            name: "ops".into(),
-            via: Via::Local,
-            from: None,
-            at_ms: 1,
-        };
-        let edit = set("a", "next").if_unchanged_since(&lost);
-        let edit = edit.with_audit(by, "edits".into(), AuditRecord::default());
-
-        assert!(edit.is_conditional());
-        state().apply(edit.clone()).unwrap_err();
-        state().apply(edit.unconditional()).unwrap();
     }
 
     #[test]
