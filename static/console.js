@@ -395,7 +395,12 @@
   ]);
   htmx.registerExtension("forms", {
     htmx_before_morph_node(form, { newNode }) {
-      if (!(form instanceof HTMLFormElement) || !edited.has(form)) return true;
+      if (!(form instanceof HTMLFormElement)) return true;
+      // A form that is open stays about the resource for which it was opened, even without any input.
+      const resource = (it) => it.querySelector?.("[name=identity]")?.value;
+      if (form.closest("details[open]") && resource(newNode) && resource(form) !== resource(newNode)
+        && identity(form) === identity(newNode)) return false;
+      if (!edited.has(form)) return true;
       if (identity(form) !== identity(newNode)) {
         // A confirmation of one plan must not be carried over to the next.
         form.reset();

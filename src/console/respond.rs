@@ -30,8 +30,8 @@ use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
-/// The hidden field of a form whose handler checks a version by itself.
-const VERSIONED_FIELD: &str = "_versioned";
+/// The hidden field of a form with `data-value-edit`, whose handler checks a version and then writes.
+const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// These parameters report an earlier success, which must not stand beside a later refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];
 /// An edit is repeated only after a change that has arrived within milliseconds.
@@ -156,7 +156,7 @@ impl Responder {
                 }
             }
         } else {
-            let _edit = if submission.fields.has(VERSIONED_FIELD) {
+            let _edit = if submission.fields.has(VALUE_EDIT_FIELD) {
                 Some(self.edits.lock(&submission.url).await)
             } else {
                 None
@@ -201,11 +201,15 @@ impl Responder {
         next: Next,
     ) -> Result<Response, Problem> {
         let mut last_edit = self.edits.lock(&submission.url).await;
-        let edit_id = EditId::new(
-            &visitor.visit.caller.name,
-            &submission.url,
-            &submission.fields,
-        );
+        let edit_id = || {
+            let audit_seq = self.node.control.state().audit.head().seq;
+            EditId::new(
+                &visitor.visit.caller.name,
+                &submission.url,
+                &submission.fields,
+                audit_seq,
+            )
+        };
 
         let mut is_partly_saved = false;
         let mut conflict = stale::keeps_changing();
@@ -216,7 +220,7 @@ impl Responder {
                 Err(problem) => {
                     // A form differs from its own result if the stored spelling is another, as
                     // `1d` for `24h`.
-                    if let Some(response) = last_edit.response_to(edit_id) {
+                    if let Some(response) = last_edit.response_to(edit_id()) {
                         return Ok(response);
                     }
                     conflict = problem;
@@ -236,7 +240,7 @@ impl Responder {
                 }
                 Some(Refused(_)) | None => {}
             }
-            last_edit.record(edit_id, &response);
+            last_edit.record(edit_id(), &response);
             return Ok(response);
         }
 
@@ -374,8 +378,8 @@ pub fn complete(page: &str, visit: &Visit) -> Result<String, Problem> {
             .any(|control| control.kind == ControlKind::Version);
         if is_edit {
             fields += &hidden(stale::SHOWN_FIELD, &stale::digests(&document, &form));
-        } else if has_version {
-            fields += &hidden(VERSIONED_FIELD, "");
+        } else if element.has("data-value-edit") {
+            fields += &hidden(VALUE_EDIT_FIELD, "");
         }
 
         // After Back, a browser would restore old values beside the new page's hidden fields, and a

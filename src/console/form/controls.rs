@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use percent_encoding::percent_decode_str;
+
 use crate::form::Form;
 use crate::html::{Document, ElementId};
 
@@ -99,7 +101,7 @@ impl PageForm {
                 .unwrap_or("get".into());
             let action = element.get("formaction").or(form.get("action"));
             form_method.eq_ignore_ascii_case(method)
-                && action.is_none_or(|action| action.split('#').next() == Some(url))
+                && action.is_none_or(|action| is_same_url(&action, url))
         })
     }
 
@@ -214,6 +216,12 @@ pub fn toggle_value(document: &Document<'_>, input: ElementId) -> String {
         .get("value")
         .unwrap_or("on".into())
         .into_owned()
+}
+
+/// Ignores escapes, because a proxy may add or remove them.
+fn is_same_url(action: &str, requested: &str) -> bool {
+    let action = action.split('#').next().unwrap_or_default();
+    percent_decode_str(action).eq(percent_decode_str(requested))
 }
 
 pub fn option_value(document: &Document<'_>, option: ElementId) -> String {

@@ -3,27 +3,23 @@
 //! The control group orders the edits of definitions across machines. This lock also protects what
 //! has no conditional write, such as a value in an `lww` bucket, from edits on this machine.
 
-use std::time::{Duration, Instant};
-
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::form::Form;
-use ringfort_base::{checksum, time};
+use ringfort_base::checksum;
 
 /// Forms that share a lock only wait for each other.
 const LOCKS: usize = 64;
-/// An equal submission after this time is no double click, and is checked like any other.
-const REPEAT_WINDOW: Duration = Duration::from_secs(5);
 
 pub struct Edits([Mutex<LastEdit>; LOCKS]);
 
 /// The last edit under a lock that has succeeded.
 #[derive(Default)]
-pub struct LastEdit(Option<(EditId, Instant, HeaderValue)>);
+pub struct LastEdit(Option<(EditId, HeaderValue)>);
 
-/// Equal for the same submission of the same user.
+/// Equal for the same submission of the same user, while the audit has no newer change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct EditId(u64);
 
@@ -42,8 +38,8 @@ impl Edits {
 }
 
 impl EditId {
-    pub fn new(user: &str, action: &str, fields: &Form) -> Self {
-        let text = format!("{:?}", (user, action, &fields.0));
+    pub fn new(user: &str, action: &str, fields: &Form, audit_seq: u64) -> Self {
+        let text = format!("{:?}", (user, action, &fields.0, audit_seq));
         Self(checksum::sha256_u64(&[text.as_bytes()]))
     }
 }
@@ -52,15 +48,12 @@ impl LastEdit {
     /// Remembers an edit if its response is a redirect.
     pub fn record(&mut self, id: EditId, response: &Response) {
         let location = response.headers().get(header::LOCATION);
-        self.0 = location.map(|location| (id, time::mono(), location.clone()));
+        self.0 = location.map(|location| (id, location.clone()));
     }
 
     /// Repeats the response, if this edit is the last one again.
     pub fn response_to(&self, id: EditId) -> Option<Response> {
-        let (last, at, location) = self.0.as_ref()?;
-        if *last != id || at.elapsed() > REPEAT_WINDOW {
-            return None;
-        }
+        let (_, location) = self.0.as_ref().filter(|(last, _)| *last == id)?;
         Some(
             (
                 StatusCode::SEE_OTHER,

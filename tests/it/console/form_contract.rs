@@ -417,6 +417,19 @@ async fn an_edit_is_refused_if_its_subject_was_removed_and_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_edit_is_saved_although_a_proxy_has_decoded_its_path() {
+    let fixture = Fixture::start().await;
+    let user = r#"{"scopes":["data"]}"#;
+    call(&fixture.owner, "PUT", "/v1/users/a-b", &[], user).await;
+    let url = "/settings/users/a-b";
+    let mut edit = button(url, &fixture.admin.page(url).await, "Save").with("groups", "g");
+
+    edit.action = format!("{url}/scopes");
+
+    assert_eq!(fixture.admin.submit(&edit).await.status, 303);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_edit_over_a_newer_url_that_is_not_shown_is_refused() {
     let fixture = Fixture::start().await;
     let open = async || {
