@@ -168,7 +168,7 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
 
     Ok(Precondition {
         if_absent: !none_match.is_empty(),
-        ..parse_if_match(headers)
+        if_match: crate::headers::if_match(headers),
     })
 }
 

@@ -481,7 +481,9 @@ async fn restore(
             "`kept` names the refused state; nothing was changed",
         )
     };
-    let if_match = headers::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
+    let if_match = headers::text(&headers, &header::IF_MATCH)?
+        .filter(|etag| *etag != "*")
+        .map(|etag| etag.trim_start_matches("W/"));
     let state_name = query.text("kept")?.ok_or_else(missing_state_name)?;
 
     node.registers

@@ -116,6 +116,13 @@ impl Ring {
     /// Returns the operator's next step to survive more failures, which is the first case below
     /// that applies.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> OperatorStep {
+        if self.control.check_membership().is_err() {
+            return OperatorStep {
+                text: "stop this machine, which is no longer a member".to_owned(),
+                page: "/members".to_owned(),
+            };
+        }
+
         let is_member = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
         let arriving = self.cluster.arriving();
         let down: Vec<_> = state

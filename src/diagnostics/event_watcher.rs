@@ -111,6 +111,10 @@ impl EventWatcher {
 
             let mut after = self.snapshot();
             after.leader = after.leader.or(before.leader);
+            // The members do not respond to a node that has left, although they are up.
+            if self.control.check_membership().is_err() {
+                after.members.clone_from(&before.members);
+            }
             if before.members != after.members {
                 record_members(&after);
             }
