@@ -279,7 +279,9 @@ async fn a_cluster_in_trouble_is_legible_with_three_and_with_nine_machines_and_e
     look_at_all(&mut inspector, &browser, &url, 3, 3).await;
     press_every_button(&mut inspector, &browser, &url).await;
     grow_to_nine(dir.path(), &mut nodes, &mut inspector, &browser, &url).await;
-    // The same from another machine's console.
+    // The same from another machine's console. Without the pause, n8 could be gone at once.
+    let pause = json!({ "reason": "a slow leave", "for": "1h" });
+    order(&nodes[0], "/v1/ring/pause", pause).await;
     let other = Browser::start().await;
     sign_in(&other, &nodes[4]).await;
     other

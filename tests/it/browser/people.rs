@@ -234,12 +234,12 @@ async fn after_back_a_form_shows_the_current_values() {
     house.go("/settings/users/other").await;
     house.go("/members").await;
 
-    set_scope("observe").await;
+    set_scope("support").await;
     browser.run("history.back()", &[]).await;
 
     let checked = "return location.pathname.endsWith('/other') && document.readyState === 'complete' \
         && [...document.querySelectorAll('#rights :checked')].map((box) => box.value).join()";
-    assert_eq!(browser.until("the form", checked).await, "observe");
+    assert_eq!(browser.until("the form", checked).await, "support");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -66,7 +66,7 @@ async fn concurrent_commands_neither_recreate_nor_replace() {
         assert_eq!(removal, 0);
 
         let add = |scope| format!("user add u{round} --no-password --scope {scope}");
-        let statuses = race(&nodes, [&add("data"), &add("observe")]);
+        let statuses = race(&nodes, [&add("data"), &add("support")]);
         assert_eq!(statuses.iter().filter(|status| **status == 0).count(), 1);
     }
 }
