@@ -246,7 +246,7 @@ fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
     groups
 }
 
-/// Shortens a reason to [`REASON_CHARS`] characters.
+/// Shortens a reason to `REASON_CHARS` characters.
 pub fn begin(reason: &str) -> String {
     match reason.char_indices().nth(REASON_CHARS) {
         Some((at, _)) => format!("{}…", reason.get(..at).unwrap_or_default()),

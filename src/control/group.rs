@@ -293,7 +293,7 @@ impl Group {
         Ok((Self(inner), report))
     }
 
-    /// From now on, keeps a [copy](crate::copy) of the state beside the group's directory `dir`.
+    /// From now on, keeps a [copy] of the state beside the group's directory `dir`.
     pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
         self.0
             .copy

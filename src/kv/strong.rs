@@ -589,7 +589,7 @@ impl Strong {
         Response::Votes(self.acceptor.handle_requests(requests).await)
     }
 
-    /// Whether `node` is this node, or has sent something within [`SILENCE_MAX`].
+    /// Whether `node` is this node, or has sent something within `SILENCE_MAX`.
     pub fn reaches(&self, node: NodeId) -> bool {
         node == self.cluster.who.node
             || self

@@ -1,4 +1,4 @@
-//! Rebuilds a damaged control directory from the snapshot, the [copy](crate::copy) and the intact
+//! Rebuilds a damaged control directory from the snapshot, the [copy] and the intact
 //! groups of the journal.
 //!
 //! A member keeps only what is certainly committed, gives up its vote, and gets the rest from the

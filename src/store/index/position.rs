@@ -3,7 +3,7 @@
 //! it, a start notices an index or a journal that was put back from an older copy, and a repair
 //! knows which groups must not be replayed.
 //!
-//! Its key is [`END_OF_KEYS`], which no scan includes.
+//! Its key is `END_OF_KEYS`, which no scan includes.
 
 use lsm_tree::{InternalValue, SeqNo};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Lists the files that a store needs at its next open. [`crate::roots::Taken`] reports those
+//! Lists the files that a store needs at its next open. [`crate::roots::Files`] reports those
 //! removed under a running node.
 
 use std::collections::BTreeSet;
