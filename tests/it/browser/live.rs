@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use crate::support::browser::house::House;
+use crate::support::call;
 use crate::support::queues::{put, report, take};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,4 +102,25 @@ async fn a_laptop_has_room_for_the_header_with_an_alarm_and_for_lines_of_the_log
         top("td[data-label=When]").await < 720.0,
         "no line is on the first screen"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_form_does_not_remove_a_task_that_was_created_again() {
+    let house = House::empty().await;
+    house.sign_in().await;
+    let (browser, owner) = (&house.browser, house.node.owner());
+    let send = async |method, body| call(&owner, method, "/v1/tasks/t", &[], body).await.status;
+    assert_eq!(send("PUT", r#"{"every":"9h"}"#).await, 201);
+    house.go("/tasks/t").await;
+    browser.open_form("removal").await;
+
+    assert_eq!(send("DELETE", "").await, 204);
+    assert_eq!(send("PUT", r#"{"cron":"7 3 29 2 *"}"#).await, 201);
+    browser.shows("7 3 29 2 *").await;
+    browser.click("#remove").await;
+
+    browser
+        .until("the refusal", "return !!document.querySelector('#refusal')")
+        .await;
+    assert_eq!(send("GET", "").await, 200);
 }
