@@ -48,6 +48,9 @@ const STORED_VALUES: [&str; 4] = [
     "cache/quotes/a?of=prices/a",
 ];
 
+/// These reads have no ETag in 0.5.0, and gain one with the update.
+const DEFINITIONS: [&str; 2] = ["fleets/airports", "buckets/tries"];
+
 async fn done(client: &Client, method: &str, path: &str, document: Value) -> Reply {
     let reply = ask(client, method, path, document).await;
     assert!(reply.status < 300, "{method} {path}: {reply:?}");
@@ -171,10 +174,12 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
         } else {
             reply.json().to_string()
         };
-        all.insert(
-            path,
-            (reply.status, reply.header("etag").map(str::to_owned), text),
-        );
+        let etag = if DEFINITIONS.contains(&path) {
+            None
+        } else {
+            reply.header("etag").map(str::to_owned)
+        };
+        all.insert(path, (reply.status, etag, text));
     }
     all
 }
