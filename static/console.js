@@ -396,7 +396,7 @@
   htmx.registerExtension("forms", {
     htmx_before_morph_node(form, { newNode }) {
       if (!(form instanceof HTMLFormElement)) return true;
-      // A form that is open stays about the resource for which it was opened, even without any input.
+      // An open form keeps the identity of its resource, so that the server notices a replacement.
       const resource = (it) => it.querySelector?.("[name=identity]")?.value;
       if (form.closest("details[open]") && resource(newNode) && resource(form) !== resource(newNode)
         && identity(form) === identity(newNode)) return false;

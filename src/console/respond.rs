@@ -30,7 +30,7 @@ use ringfort_proto::control;
 
 /// The hidden field with the URL of a form's page.
 const PAGE_FIELD: &str = "_page";
-/// The hidden field of a form with `data-value-edit`, whose handler checks a version and then writes.
+/// Marks a form with `data-value-edit`. Its handler checks a version and then writes, under a lock.
 const VALUE_EDIT_FIELD: &str = "_value_edit";
 /// These parameters report an earlier success, which must not stand beside a later refusal.
 const SUCCESS_PARAMETERS: [&str; 5] = ["done", "deleted", "removed", "events", "gone"];

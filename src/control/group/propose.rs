@@ -218,18 +218,19 @@ impl Inner {
         let Some(key) = command.conflict_key() else {
             return Some(ProposalTurn::Unordered);
         };
+        // There is a lock for each value of a byte.
         let [byte, ..] = checksum::sha256_u64(&[key.as_bytes()]).to_le_bytes();
-        let commands = self.turns.get(usize::from(byte))?;
+        let lock = self.turns.get(usize::from(byte))?;
 
         if command.is_conditional() {
-            let guard = timeout(time_left(deadline), commands.write()).await.ok()?;
+            let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
             // A command whose commit has timed out is in the log, and no longer holds the lock.
             let next = self.last().map_or(0, |last| last.index + 1);
             let is_applied = self.wait_until_applied(next, time_left(deadline)).await;
             is_applied.then_some(ProposalTurn::Exclusive(guard))
         } else {
-            let guard = timeout(time_left(deadline), commands.read()).await.ok()?;
+            let guard = timeout(time_left(deadline), lock.read()).await.ok()?;
             Some(ProposalTurn::Shared(guard))
         }
     }

@@ -21,7 +21,7 @@ impl LossyReplay {
     }
 
     /// Returns the command that has the logged one's effect on `state`. The leader logs a command
-    /// only if its condition holds, so no refused one comes to life.
+    /// only if its condition holds, so dropping the condition applies no refused command.
     pub fn adapt(&self, state: &State, mut command: Command) -> Command {
         if let Command::Audited { command, .. } = &mut command {
             **command = self.adapt(state, Command::clone(command));
