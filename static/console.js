@@ -91,9 +91,16 @@
     });
   };
 
+  let pointedId = null;
+  const describePointed = () => {
+    const wedge = pointedId && $(pointedId);
+    if (wedge && $("pointed")) $("pointed").textContent = "Part " + wedge.querySelector("title").textContent;
+  };
   const point = (event) => {
     const wedge = event.target.closest && event.target.closest(".wedges a");
-    if (wedge && $("pointed")) $("pointed").textContent = "Part " + wedge.querySelector("title").textContent;
+    if (!wedge) return;
+    pointedId = wedge.id;
+    describePointed();
   };
   document.addEventListener("pointerover", point);
   document.addEventListener("focusin", point);
@@ -420,6 +427,7 @@
     await htmx.swap({ sourceElement: target, target, text: fresh.innerHTML, swap: "innerMorph ignoreTitle:true" });
     if (verdict && $("verdict") && $("verdict").textContent !== verdict) $("announce").textContent = $("verdict").textContent;
     addCalendars();
+    describePointed();
   };
   if (document.body.dataset.stream) {
     const stream = new Stream(document.body.dataset.stream);

@@ -363,6 +363,33 @@ async fn a_live_update_loses_neither_input_nor_a_click() {
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_ring_still_describes_the_focused_part_after_a_live_update() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), "n1", None).await;
+    let browser = Browser::start().await;
+    sign_in(&browser, &node).await;
+    browser.go(&format!("{}/ring", node.url().await)).await;
+    browser
+        .run("document.getElementById('p7').focus()", &[])
+        .await;
+
+    order(
+        &node,
+        "/v1/ring/pause",
+        json!({ "reason": "the update", "for": "1h" }),
+    )
+    .await;
+    browser.shows("the update").await;
+
+    browser
+        .until(
+            "the description",
+            "return document.getElementById('pointed').textContent.startsWith('Part 7: ')",
+        )
+        .await;
+}
+
 /// Types a command on a machine that is called n and its number, with a network of its own. Ports
 /// and the address for other nodes are what they are where nobody says anything.
 async fn type_on(machines: &Machines, number: usize, dir: &Path, words: &[&str]) -> Node {
