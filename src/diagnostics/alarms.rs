@@ -45,7 +45,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::subsystem::Subsystems;
-use ringfort_runtime::telemetry::Telemetry;
 use ringfort_store::partition::open::DiskStore;
 
 mod access;
@@ -57,7 +56,7 @@ mod links;
 mod members;
 mod process;
 mod quorum;
-mod rejections;
+mod refusals;
 mod roots;
 mod twins;
 
@@ -111,7 +110,6 @@ pub struct Alarms {
     control: Arc<Control>,
     disk: Arc<DataDisk>,
     store: Arc<DiskStore>,
-    telemetry: Arc<Telemetry>,
     subsystems: Subsystems,
     refusals: Arc<Refusals>,
     durability: Arc<Durability>,
@@ -159,7 +157,6 @@ impl Alarms {
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
             store: runtime.store.clone(),
-            telemetry: runtime.telemetry.clone(),
             subsystems,
             refusals,
             durability,
@@ -296,7 +293,7 @@ impl Alarms {
             .into_iter()
             .partition(RefusalView::is_caused_by_token);
         found.extend(self.access_refused(&token_refusals));
-        found.extend(self.many_rejected(&others));
+        found.extend(self.requests_refused(&others));
 
         found.extend(self.config_refused());
         found.extend(self.divergence_finding());

@@ -15,7 +15,6 @@ use crate::peer::{Peer, is_secure};
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
-use ringfort_observe::alarm::rejections::{Fault, Rejection};
 
 /// The longest DNS name, plus a colon and five digits.
 const HOST_BYTES_MAX: usize = 259;
@@ -55,16 +54,8 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
             .extensions()
             .get::<Peer>()
             .and_then(|peer| peer.ip());
-        let code = problem.code;
-        let text = "it names another host than this node";
-        node.refusals.record_rejection(Rejection {
-            code,
-            fault: Fault::Client,
-            text,
-            bucket: None,
-            from,
-            counted: false,
-        });
+        let message = "it names another host than this node";
+        node.refusals.record_connection(problem.code, message, from);
 
         if let Some(dropped) = node.refusals.misdirected.admit(time::mono()) {
             tracing::info!(dropped, "a request over plain HTTP named another host");

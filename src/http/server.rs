@@ -45,7 +45,6 @@ use ringfort_base::listen::Listen;
 use ringfort_base::socket_path::SocketPath;
 use ringfort_base::{open_files, pulse, time};
 use ringfort_node::Node;
-use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_runtime::worker;
 
 /// How long a stop waits for requests in flight.
@@ -363,7 +362,7 @@ impl Server {
                         () = stop_requested(&mut self.stop) => return,
                     };
                     let Some(slot) = slot else {
-                        self.record_rejection(
+                        self.record_refusal(
                             "connections_of_one_address",
                             "all connections that one address may have are busy; see `connections_per_address`",
                             address.ip(),
@@ -371,7 +370,7 @@ impl Server {
                         continue;
                     };
                     if accepted_at.elapsed() >= ANSWER_TIMEOUT {
-                        self.record_rejection(
+                        self.record_refusal(
                             "connections_full",
                             "all connections that may be are busy, and new ones wait",
                             address.ip(),
@@ -426,16 +425,9 @@ impl Server {
         }
     }
 
-    fn record_rejection(&self, code: &'static str, text: &str, from: IpAddr) {
+    fn record_refusal(&self, code: &'static str, text: &str, from: IpAddr) {
         if let Some(node) = &self.node {
-            node.refusals.record_rejection(Rejection {
-                bucket: None,
-                code,
-                fault: Fault::Client,
-                text,
-                from: Some(from),
-                counted: false,
-            });
+            node.refusals.record_connection(code, text, Some(from));
         }
     }
 
@@ -455,7 +447,7 @@ impl Server {
         match stream {
             Ok(stream) => Box::pin(self.serve_connection(stream, Peer::Tls(address), slot)).await,
             Err(HandshakeError::Aborted) => {}
-            Err(error) => self.record_rejection("tls_handshake", &error.to_string(), address.ip()),
+            Err(error) => self.record_refusal("tls_handshake", &error.to_string(), address.ip()),
         }
     }
 

@@ -17,7 +17,6 @@ use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
 use ringfort_proto::resource::{self, Resource};
 
 pub mod detect;
-pub mod rejections;
 pub mod remedy;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,6 @@
 //! Counts refused requests by code, token and bucket, and decides which of these groups keep
 //! failing. A group's share of the traffic does not matter: ten broken meters among a million are
-//! still broken.
+//! still broken. The table also keeps the [`recent`] refusals, whose share does matter.
 
 use core::net::IpAddr;
 use std::borrow::Cow;
@@ -10,7 +10,10 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::alarm::Moment;
+use crate::alarm::Moment;
+use crate::refusals::recent::{Fault, Recent};
+
+pub mod recent;
 
 /// The most groups in one machine's table, which then takes about 64 KiB. Its metrics have as many
 /// series.
@@ -47,6 +50,36 @@ impl TokenState {
             Self::Removed => "removed",
             Self::Expired => "expired",
             Self::Valid => "valid",
+        }
+    }
+}
+
+/// One refused request or connection.
+#[derive(Debug, Clone, Default)]
+pub struct Refusal<'r> {
+    pub code: &'static str,
+    /// `None` if the refusal counts only for its group.
+    pub fault: Option<Fault>,
+    /// The response's message, which may quote the request.
+    pub message: &'r str,
+    /// The bucket that the request named, not validated.
+    pub bucket: Option<&'r str>,
+    pub last: LastRefusal,
+}
+
+impl<'r> Refusal<'r> {
+    /// A refusal before routing, such as a failed TLS handshake. `message` must quote nothing.
+    pub fn of_connection(code: &'static str, message: &'r str, from: Option<IpAddr>) -> Self {
+        Self {
+            code,
+            fault: Some(Fault::Client),
+            message,
+            bucket: None,
+            last: LastRefusal {
+                from,
+                route: None,
+                reason: Some(message.to_owned().into()),
+            },
         }
     }
 }
@@ -131,11 +164,15 @@ pub struct Table {
     pub rows: BTreeMap<Group, GroupStats>,
     /// The number of refusals in groups that were evicted.
     pub dropped: u64,
+    pub recent: Recent,
 }
 
 impl Table {
-    pub fn count(&mut self, group: &Group, last: LastRefusal, now: Moment) {
+    /// Counts a refusal. `requests` is the total of requests since the start.
+    pub fn count(&mut self, group: &Group, refusal: Refusal<'_>, requests: u64, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
+        self.recent.count(&refusal, requests, steady_ms);
+
         if !self.rows.contains_key(group) {
             self.make_room(steady_ms);
             let row = GroupStats {
@@ -153,10 +190,8 @@ impl Table {
         };
         row.count += 1;
         row.last_ms = wall_ms;
-        row.last = LastRefusal {
-            from: last.from.map(|from| from.to_canonical()),
-            ..last
-        };
+        row.last = refusal.last;
+        row.last.from = row.last.from.map(|from| from.to_canonical());
 
         let streak = &mut row.streak;
         if streak.is_over(group, steady_ms) {
@@ -198,7 +233,7 @@ impl Table {
 
 #[cfg(test)]
 mod tests {
-    use super::{GROUPS_MAX, Group, Table, TokenState};
+    use super::{GROUPS_MAX, Group, Refusal, Table, TokenState};
     use crate::alarm::Moment;
 
     fn group(token: Option<&str>, bucket: &str) -> Group {
@@ -223,7 +258,7 @@ mod tests {
         let mut table = Table::default();
         seconds
             .into_iter()
-            .for_each(|second| table.count(group, super::LastRefusal::default(), at(second)));
+            .for_each(|second| table.count(group, Refusal::default(), 0, at(second)));
         table.rows[group].keeps_failing(group, now * 1000)
     }
 
@@ -252,11 +287,12 @@ mod tests {
         let mut table = Table::default();
         let real = group(Some("meters"), "reedings");
         for second in 0..100 {
-            table.count(&real, super::LastRefusal::default(), at(second));
+            table.count(&real, Refusal::default(), 0, at(second));
             (0..100).for_each(|number| {
                 table.count(
                     &group(Some("fuzzer"), &format!("b{second}-{number}")),
-                    super::LastRefusal::default(),
+                    Refusal::default(),
+                    0,
                     at(second),
                 )
             });

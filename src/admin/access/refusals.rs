@@ -1,23 +1,18 @@
 //! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so
-//! that they cannot fill the disk. Alarms are based on the fraction of requests rejected in the
-//! last minute, on the number of tokens refused in that minute, and on the [`table`] of refusals by
-//! code, token and bucket.
+//! that they cannot fill the disk. The [`table`] counts them all.
 
 pub mod table;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringfort_base::time::SteadyTime;
-use ringfort_observe::refusals::{Group, Table, TokenState};
 use serde_json::json;
 
 use ringfort_features::fleets::Fleets;
-use ringfort_observe::alarm::detect::{ManyRefused, RefusedTokens, TokenRefusal};
-use ringfort_observe::alarm::rejections::{ManyRejected, Rejection, Rejections};
-use ringfort_observe::refusals::LastRefusal;
+use ringfort_observe::refusals::Table;
+use ringfort_observe::refusals::recent::{RefusedShare, RefusedTokens};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
@@ -47,8 +42,6 @@ pub struct Refusals {
     pub not_enough: LogLimiter,
     /// Limits the log lines about requests whose `Host` does not name this node.
     pub misdirected: LogLimiter,
-    tokens: Mutex<RefusedTokens>,
-    rejections: Mutex<Rejections>,
 }
 
 impl Refusals {
@@ -62,54 +55,21 @@ impl Refusals {
             unknown: Default::default(),
             not_enough: Default::default(),
             misdirected: Default::default(),
-            tokens: Default::default(),
-            rejections: Default::default(),
         }
     }
 
-    /// Counts a refused token.
-    pub fn record_refused_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
-        let mut tokens = self.tokens.lock();
-        tokens.record(why, from, SteadyTime::now().as_millis());
-    }
-
-    /// The rejections of the last minute, if they are a large share of the requests.
-    pub fn many_rejected(&self, requests_total: u64) -> Option<ManyRejected> {
-        self.rejections
-            .lock()
-            .summary(requests_total, SteadyTime::now().as_millis())
+    /// The refused requests of the last minute, if they are a large share of all.
+    pub fn large_share(&self) -> Option<RefusedShare> {
+        let requests = self.telemetry.data_requests_total();
+        let now_ms = SteadyTime::now().as_millis();
+        self.table.lock().recent.large_share(requests, now_ms)
     }
 
     /// The refused tokens of the last minute, if there are many.
-    pub fn many_refused_tokens(&self) -> Option<ManyRefused> {
-        self.tokens.lock().summary(SteadyTime::now().as_millis())
-    }
-
-    /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed
-    /// TLS handshake, is also added to the table here.
-    pub fn record_rejection(&self, rejection: Rejection<'_>) {
-        if !rejection.counted {
-            let group = Group {
-                code: rejection.code,
-                token_state: TokenState::None,
-                token: None,
-                bucket: None,
-            };
-            self.record_in_group(
-                &group,
-                LastRefusal {
-                    from: rejection.from,
-                    route: None,
-                    reason: Some(rejection.text.to_owned().into()),
-                },
-            );
-        }
-
-        self.rejections.lock().record(
-            rejection,
-            self.telemetry.data_requests_total(),
-            SteadyTime::now().as_millis(),
-        );
+    pub fn many_tokens(&self) -> Option<RefusedTokens> {
+        let requests = self.telemetry.data_requests_total();
+        let now_ms = SteadyTime::now().as_millis();
+        self.table.lock().recent.many_tokens(requests, now_ms)
     }
 }
 

@@ -6,8 +6,8 @@ use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
-use ringfort_observe::alarm::detect::ManyRefused;
 use ringfort_observe::refusals::TokenState;
+use ringfort_observe::refusals::recent::{Fault, RefusedTokens};
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
@@ -18,11 +18,7 @@ impl Alarms {
             (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
         let cause = group_text
             .into_iter()
-            .chain(
-                self.refusals
-                    .many_refused_tokens()
-                    .map(|many| describe(&many)),
-            )
+            .chain(self.refusals.many_tokens().map(|many| describe(&many)))
             .reduce(|one, next| format!("{one} {next}"))?;
 
         let remedy = match failing.first().map(|group| (group.code.as_str(), group)) {
@@ -53,16 +49,14 @@ impl Alarms {
 }
 
 /// Describes how many requests were refused, why, and where they came from.
-fn describe(many: &ManyRefused) -> String {
-    let ManyRefused {
-        missing,
-        unknown,
-        forbidden,
-        addresses,
-        has_more_addresses,
-        top_address,
-    } = many;
-    let total = missing + unknown + forbidden;
+fn describe(RefusedTokens { by_fault, total }: &RefusedTokens) -> String {
+    let count = |fault| by_fault.get(&fault).copied().unwrap_or(0);
+    let [missing, unknown, forbidden] = [
+        Fault::MissingToken,
+        Fault::UnknownToken,
+        Fault::ForbiddenToken,
+    ]
+    .map(count);
     let why = match (missing, unknown, forbidden) {
         (0, 0, _) => "their token does not allow what they ask".to_owned(),
         (0, _, 0) => "their token is unknown, revoked or expired".to_owned(),
@@ -75,91 +69,71 @@ fn describe(many: &ManyRefused) -> String {
             ];
             let parts = reasons
                 .iter()
-                .filter(|(count, _)| **count > 0)
+                .filter(|(count, _)| *count > 0)
                 .map(|(count, why)| format!("{count} {why}"));
             parts.collect::<Vec<_>>().join(", ")
         }
     };
 
-    let origin = match top_address {
+    let addresses = total.by_address.len();
+    let has_more_addresses = total.by_address.values().sum::<u64>() < total.count;
+    let origin = match total.top_address() {
         None => String::new(),
-        Some((top_address, _)) if *addresses == 1 && !has_more_addresses => {
+        Some((top_address, _)) if addresses == 1 && !has_more_addresses => {
             format!(" All came from {top_address}.")
         }
         Some((top_address, count)) => {
-            let more = if *has_more_addresses { " or more" } else { "" };
+            let more = if has_more_addresses { " or more" } else { "" };
             format!(
                 " They came from {addresses}{more} addresses, most from {top_address} ({count})."
             )
         }
     };
     format!(
-        "In the last minute {total} requests were refused: {why}.{origin} Such devices read and write nothing."
+        "In the last minute {} requests were refused: {why}.{origin} Such devices read and write nothing.",
+        total.count
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::describe;
-    use ringfort_observe::alarm::detect::ManyRefused;
+    use super::{Fault, RefusedTokens, describe};
+
+    /// Describes these refusals, of which `from` has the counts of the addresses that are known.
+    fn described(by_fault: &[(Fault, u64)], from: &[u64]) -> String {
+        let mut tokens = RefusedTokens::default();
+        tokens.by_fault.extend(by_fault.iter().copied());
+        tokens.total.count = tokens.by_fault.values().sum();
+        for (host, count) in (7..).zip(from) {
+            tokens
+                .total
+                .by_address
+                .insert([10, 0, 0, host].into(), *count);
+        }
+        describe(&tokens)
+    }
 
     #[test]
-    fn description_gives_count_reason_and_origin() {
-        let top_address = Some(([10, 0, 0, 7].into(), 400));
-        let many = ManyRefused {
-            missing: 0,
-            unknown: 412,
-            forbidden: 0,
-            addresses: 3,
-            has_more_addresses: false,
-            top_address,
-        };
-        let text = describe(&many);
-        assert!(text.starts_with(
-            "In the last minute 412 requests were refused: their token is unknown, revoked or"
-        ));
-        assert!(
-            text.contains("expired. They came from 3 addresses, most from 10.0.0.7 (400)."),
-            "{text}"
-        );
-        let both = describe(&ManyRefused {
-            forbidden: 8,
-            has_more_addresses: true,
-            ..many.clone()
-        });
-        assert!(both.contains("last minute 420"));
-        assert!(both.contains("412 with one that is"));
-        assert!(both.contains("8 with one that does"));
-        assert!(both.contains("from 3 or more addresses"), "{both}");
-        assert!(
-            describe(&ManyRefused {
-                addresses: 1,
-                ..many.clone()
-            })
-            .contains("All came from 10.0.0.7.")
-        );
-        let scopes = describe(&ManyRefused {
-            unknown: 0,
-            forbidden: 9,
-            top_address: None,
-            ..many.clone()
-        });
-        assert!(
-            scopes.contains("refused: their token does not allow what they ask. Such"),
-            "{scopes}"
-        );
-        let none = describe(&ManyRefused {
-            missing: 3,
-            unknown: 0,
-            ..many.clone()
-        });
-        assert!(
-            none.contains("last minute 3 requests were refused: they came without a token."),
-            "{none}"
-        );
-        assert!(
-            describe(&ManyRefused { missing: 3, ..many })
-                .contains("3 came without a token, 412 with one that")
-        );
+    fn the_description_gives_count_reason_and_origin() {
+        let unknown = (Fault::UnknownToken, 412);
+        let forbidden = (Fault::ForbiddenToken, 8);
+        let missing = (Fault::MissingToken, 3);
+        let both = described(&[unknown, forbidden], &[400, 6, 6]);
+
+        for (text, expected) in [
+            (
+                &described(&[unknown], &[400, 6, 6]),
+                "revoked or expired. They came from 3 addresses, most from 10.0.0.7 (400).",
+            ),
+            (&described(&[unknown], &[412]), "All came from 10.0.0.7."),
+            (&both, "420 requests were refused: 412 with one that is"),
+            (&both, "8 with one that does"),
+            (&both, "from 3 or more addresses"),
+            (&described(&[forbidden], &[]), "what they ask. Such"),
+            (&described(&[missing], &[]), "they came without a token."),
+            (&described(&[missing, unknown], &[]), "3 came without a"),
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
     }
 }

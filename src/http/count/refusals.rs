@@ -1,5 +1,4 @@
-//! Decides which responses are refusals, and counts them for the alarms and for the table of
-//! refused requests.
+//! Decides which responses are refusals, and counts them in the table of refusals.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -10,9 +9,8 @@ use crate::problem::{Problem, ProblemNote};
 use crate::route::is_for_devices;
 use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
-use ringfort_observe::alarm::detect::TokenRefusal;
-use ringfort_observe::alarm::rejections::{Fault, Rejection};
-use ringfort_observe::refusals::LastRefusal;
+use ringfort_observe::refusals::recent::Fault;
+use ringfort_observe::refusals::{LastRefusal, Refusal};
 use ringfort_runtime::caller::Caller;
 
 /// Counts `response` if it is an authentication or permission failure, or an unusual error on a
@@ -38,6 +36,14 @@ pub(super) fn count(
         return;
     };
 
+    let fault = if is_auth_failure(status) {
+        token_fault(code, credential)
+    } else if is_for_devices(route.need) && !is_ordinary(status, code) {
+        Some(fault_of(status))
+    } else {
+        return;
+    };
+
     let names_bucket = matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}"))
         || route.path.starts_with("/v1/buckets/");
     let bucket = if names_bucket {
@@ -46,33 +52,18 @@ pub(super) fn count(
         None
     };
 
-    if let Some(refusal) = token_refusal(code, credential) {
-        node.refusals.record_refused_token(refusal, *from);
-    }
-    if !is_auth_failure(status) {
-        if !is_for_devices(route.need) {
-            return;
-        }
-        let Some(fault) = fault_of(status, code) else {
-            return;
-        };
-        node.refusals.record_rejection(Rejection {
-            code,
-            fault,
-            text: detail,
-            bucket: bucket.as_deref(),
+    let refusal = Refusal {
+        code,
+        fault,
+        message: detail,
+        bucket: bucket.as_deref(),
+        last: LastRefusal {
             from: *from,
-            counted: true,
-        });
-    }
-
-    let last = LastRefusal {
-        from: *from,
-        route: Some((route.method, route.path)),
-        reason: reason.clone(),
+            route: Some((route.method, route.path)),
+            reason: reason.clone(),
+        },
     };
-    node.refusals
-        .record_refusal(code, credential, bucket.as_deref(), last);
+    node.refusals.record(refusal, credential);
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
@@ -88,22 +79,23 @@ pub(super) fn count_refused_operation(
             route: Some(("POST", "/v1/batch")),
             reason: problem.reason.clone(),
         };
-        node.refusals.record_refusal(
-            problem.code,
-            &PresentedCredential::from_request(Some(caller), || None),
-            Some(bucket),
+        let refusal = Refusal {
+            code: problem.code,
+            bucket: Some(bucket),
             last,
-        );
+            ..Refusal::default()
+        };
+        let credential = PresentedCredential::from_request(Some(caller), || None);
+        node.refusals.record(refusal, &credential);
     }
 }
 
-/// Classifies a refusal for the alarm about refused tokens. `device_blocked` is left out, because
-/// blocking is deliberate.
-fn token_refusal(code: &str, credential: &PresentedCredential) -> Option<TokenRefusal> {
+/// What is wrong with a refused token. `device_blocked` is no fault, because blocking is deliberate.
+fn token_fault(code: &str, credential: &PresentedCredential) -> Option<Fault> {
     match (code, credential) {
-        ("unauthorized", PresentedCredential::Nothing { .. }) => Some(TokenRefusal::Missing),
-        ("unauthorized", PresentedCredential::Invalid(..)) => Some(TokenRefusal::Unknown),
-        ("forbidden", PresentedCredential::Token(_)) => Some(TokenRefusal::Forbidden),
+        ("unauthorized", PresentedCredential::Nothing { .. }) => Some(Fault::MissingToken),
+        ("unauthorized", PresentedCredential::Invalid(..)) => Some(Fault::UnknownToken),
+        ("forbidden", PresentedCredential::Token(_)) => Some(Fault::ForbiddenToken),
         _ => None,
     }
 }
@@ -112,14 +104,12 @@ fn is_auth_failure(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
-/// Returns whose fault a refusal is, or `None` if it is ordinary or has its own alarm.
-fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
-    let fault = if status.is_server_error() {
+fn fault_of(status: StatusCode) -> Fault {
+    if status.is_server_error() {
         Fault::Cluster
     } else {
         Fault::Client
-    };
-    (!is_auth_failure(status) && !is_ordinary(status, code)).then_some(fault)
+    }
 }
 
 /// Whether healthy programs get this response all the time.
@@ -146,20 +136,12 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
 mod tests {
     use axum::http::StatusCode;
 
-    use super::fault_of;
-    use ringfort_observe::alarm::rejections::Fault;
+    use super::is_ordinary;
 
     #[test]
-    fn a_missing_key_is_no_fault_but_a_missing_bucket_is() {
-        assert_eq!(fault_of(StatusCode::NOT_FOUND, "no_such_key"), None);
-        assert_eq!(
-            fault_of(StatusCode::NOT_FOUND, "no_such_bucket"),
-            Some(Fault::Client)
-        );
-        assert_eq!(
-            fault_of(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"),
-            Some(Fault::Cluster)
-        );
-        assert_eq!(fault_of(StatusCode::UNAUTHORIZED, "unauthorized"), None);
+    fn a_missing_key_is_ordinary_but_a_missing_bucket_is_not() {
+        assert!(is_ordinary(StatusCode::NOT_FOUND, "no_such_key"));
+        assert!(!is_ordinary(StatusCode::NOT_FOUND, "no_such_bucket"));
+        assert!(!is_ordinary(StatusCode::SERVICE_UNAVAILABLE, "no_quorum"));
     }
 }

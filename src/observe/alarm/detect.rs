@@ -1,8 +1,6 @@
-//! Decides from measurements whether a clock is wrong, a disk is slow, a transfer is stuck or many
-//! tokens are refused.
+//! Decides from measurements whether a clock is wrong, a disk is slow or a transfer is stuck.
 
-use core::net::IpAddr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
@@ -12,18 +10,6 @@ use ringfort_base::time::millis;
 /// How long the alarm lasts after the system has refused to start a thread. Refusals are rare even
 /// at the limit, because the existing threads do most of the work.
 const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
-/// Refused tokens are counted over this window, in steps of [`ACCESS_REFUSED_STEP`].
-const ACCESS_REFUSED_WINDOW: Duration = Duration::from_secs(60);
-const ACCESS_REFUSED_STEP: Duration = Duration::from_secs(5);
-/// Fewer refusals in the window raise no alarm. For scale, four broken devices that retry each
-/// second cause 240.
-const ACCESS_REFUSED_MIN: u64 = 300;
-/// The refusals must span this many steps. A burst that ends within ten seconds needs no operator.
-const ACCESS_REFUSED_STEPS_MIN: usize = 3;
-/// The alarm ends after this long without a refusal. Locked-out devices retry within seconds.
-const ACCESS_REFUSED_CLEAR_AFTER: Duration = Duration::from_secs(15);
-/// Addresses that are counted separately in each step. This keeps the total below 40 KiB.
-const ACCESS_REFUSED_ADDRESSES: usize = 64;
 /// The window over which scheduling delay is measured.
 const STARVED_WINDOW: Duration = Duration::from_secs(10);
 /// How often the time that a CPU limit throttled this process is sampled.
@@ -298,122 +284,5 @@ impl PageFaults {
                 / at_ms.saturating_sub(*since_ms).max(1)
         });
         rates.min().unwrap_or(0)
-    }
-}
-
-/// Why a request's token was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenRefusal {
-    Missing,
-    /// The token is unknown, removed or expired.
-    Unknown,
-    /// The token is valid, but does not permit the request.
-    Forbidden,
-}
-
-/// Requests refused because of their token within `ACCESS_REFUSED_WINDOW`.
-#[derive(Debug, Clone, Default)]
-pub struct RefusedTokens {
-    steps: VecDeque<WindowStep>,
-}
-
-#[derive(Debug, Clone, Default)]
-struct WindowStep {
-    began_ms: u64,
-    missing: u64,
-    unknown: u64,
-    forbidden: u64,
-    /// Refusals by client address. Addresses beyond [`ACCESS_REFUSED_ADDRESSES`] count only in the
-    /// totals.
-    from: BTreeMap<IpAddr, u64>,
-    has_more_addresses: bool,
-}
-
-/// A summary of refusals that justify an alarm.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ManyRefused {
-    pub missing: u64,
-    pub unknown: u64,
-    pub forbidden: u64,
-    /// The number of distinct addresses that were recorded.
-    pub addresses: usize,
-    /// Some addresses were not recorded.
-    pub has_more_addresses: bool,
-    /// The most frequent address, with a lower bound on its count.
-    pub top_address: Option<(IpAddr, u64)>,
-}
-
-impl RefusedTokens {
-    pub fn record(&mut self, reason: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
-        self.drop_old_steps(now_ms);
-        let is_new =
-            |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
-        if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(WindowStep {
-                began_ms: now_ms,
-                ..WindowStep::default()
-            });
-        }
-
-        let Some(step) = self.steps.back_mut() else {
-            return;
-        };
-        match reason {
-            TokenRefusal::Missing => step.missing += 1,
-            TokenRefusal::Unknown => step.unknown += 1,
-            TokenRefusal::Forbidden => step.forbidden += 1,
-        }
-
-        let has_room = step.from.len() < ACCESS_REFUSED_ADDRESSES;
-        match from.map(|from| from.to_canonical()) {
-            Some(from) if has_room || step.from.contains_key(&from) => {
-                *step.from.entry(from).or_default() += 1
-            }
-            Some(_) | None => step.has_more_addresses = true,
-        }
-    }
-
-    /// Returns a summary if the refusals justify an alarm: they are numerous, span several steps
-    /// and have not stopped.
-    pub fn summary(&mut self, now_ms: u64) -> Option<ManyRefused> {
-        self.drop_old_steps(now_ms);
-        let last_ms = self.steps.back()?.began_ms;
-        let sum = |field: fn(&WindowStep) -> u64| self.steps.iter().map(field).sum::<u64>();
-        let missing = sum(|step| step.missing);
-        let unknown = sum(|step| step.unknown);
-        let forbidden = sum(|step| step.forbidden);
-
-        let have_ended = now_ms.saturating_sub(last_ms) >= millis(ACCESS_REFUSED_CLEAR_AFTER);
-        if have_ended
-            || self.steps.len() < ACCESS_REFUSED_STEPS_MIN
-            || missing + unknown + forbidden < ACCESS_REFUSED_MIN
-        {
-            return None;
-        }
-
-        let mut by_address: BTreeMap<IpAddr, u64> = BTreeMap::new();
-        for (address, count) in self.steps.iter().flat_map(|step| &step.from) {
-            *by_address.entry(*address).or_default() += count;
-        }
-
-        let has_more_addresses = self.steps.iter().any(|step| step.has_more_addresses);
-        let addresses = by_address.len();
-        Some(ManyRefused {
-            missing,
-            unknown,
-            forbidden,
-            addresses,
-            has_more_addresses,
-            top_address: by_address.into_iter().max_by_key(|(_, count)| *count),
-        })
-    }
-
-    fn drop_old_steps(&mut self, now_ms: u64) {
-        let is_old = |step: &WindowStep| {
-            now_ms.saturating_sub(step.began_ms) >= millis(ACCESS_REFUSED_WINDOW)
-        };
-        while self.steps.front().is_some_and(is_old) {
-            self.steps.pop_front();
-        }
     }
 }

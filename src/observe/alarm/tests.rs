@@ -1,8 +1,8 @@
 //! When something becomes an alarm, when it is none any more, and what it follows from.
 
 use super::detect::{
-    CpuThrottling, Lateness, ManyRefused, PageFaults, RefusedThreads, RefusedTokens, SYNC_BUCKETS,
-    Stall, Syncs, TokenRefusal, skewed, sync_bucket,
+    CpuThrottling, Lateness, PageFaults, RefusedThreads, SYNC_BUCKETS, Stall, Syncs, skewed,
+    sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
@@ -355,71 +355,6 @@ fn only_new_thread_refusals_are_reported_and_for_a_minute() {
         threads.observe(65_000, 3),
         "another group counts from its own beginning"
     );
-}
-
-/// So many requests a second over so many seconds, each from one of these addresses in turn.
-fn refused(per_second: u64, seconds: u64, addresses: u8) -> (RefusedTokens, u64) {
-    let mut refused = RefusedTokens::default();
-    let mut from = (1..=addresses).cycle();
-    let start_ms = 1_000_000;
-    for at in 0..per_second * seconds {
-        let why = if at % 10 == 0 {
-            TokenRefusal::Forbidden
-        } else {
-            TokenRefusal::Unknown
-        };
-        let from = from.next().map(|last| [10, 0, 0, last].into());
-        refused.record(why, from, start_ms + at * 1_000 / per_second);
-    }
-    (refused, start_ms + seconds * 1_000)
-}
-
-#[test]
-fn many_refused_tokens_are_reported_while_the_refusals_last() {
-    let summary = |per_second, seconds, addresses| {
-        let (mut refused, now_ms) = refused(per_second, seconds, addresses);
-        refused.summary(now_ms)
-    };
-    assert_eq!(
-        summary(1, 600, 1),
-        None,
-        "a person, or a device, that tries each second"
-    );
-    assert_eq!(summary(4, 600, 4), None, "a few broken devices");
-    assert_eq!(summary(1_000, 9, 1), None, "it was stopped at once");
-    let all = summary(50, 20, 2).unwrap();
-    let ten = Some(([10, 0, 0, 2].into(), 500));
-    assert_eq!(
-        all,
-        ManyRefused {
-            missing: 0,
-            unknown: 900,
-            forbidden: 100,
-            addresses: 2,
-            has_more_addresses: false,
-            top_address: ten
-        }
-    );
-    let minute = summary(50, 600, 1).unwrap();
-    assert!(
-        (2_750..=3_000).contains(&(minute.unknown + minute.forbidden)),
-        "of the last minute: {minute:?}"
-    );
-
-    let (mut over, now_ms) = refused(50, 20, 1);
-    assert!(over.summary(now_ms + 9_000).is_some());
-    assert!(over.summary(now_ms + 15_000).is_none());
-    assert_eq!(over.summary(now_ms + 600_000), None);
-}
-
-#[test]
-fn the_summary_notes_that_some_addresses_were_not_recorded() {
-    let (mut refused, now_ms) = refused(100, 30, 200);
-    let summary = refused.summary(now_ms).unwrap();
-    // A step begins where the one before it ended, in the middle of all addresses.
-    assert!(summary.has_more_addresses, "{summary:?}");
-    assert!((64..=2 * 64).contains(&summary.addresses), "{summary:?}");
-    assert_eq!(summary.unknown + summary.forbidden, 3_000);
 }
 
 #[test]

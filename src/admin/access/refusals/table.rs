@@ -18,7 +18,7 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, message, schema, sort};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
-use ringfort_observe::refusals::{GROUPS_MAX, Group, GroupStats, LastRefusal, TokenState};
+use ringfort_observe::refusals::{GROUPS_MAX, Group, GroupStats, Refusal, TokenState};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::kv::key;
@@ -178,20 +178,13 @@ impl Refusals {
         }
     }
 
-    /// Counts a refused request. `bucket` is the unvalidated name from the request.
-    pub fn record_refusal(
-        &self,
-        code: &'static str,
-        credential: &PresentedCredential,
-        bucket: Option<&str>,
-        mut last: LastRefusal,
-    ) {
+    pub fn record(&self, mut refusal: Refusal<'_>, credential: &PresentedCredential) {
         let state = self.control.state();
         let (token_state, token) = self.identify_token(credential);
         // Only the table gets this reason. In the response it would reveal which fleets exist.
         if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
         {
-            last.reason =
+            refusal.last.reason =
                 Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
 
@@ -203,30 +196,29 @@ impl Refusals {
                     is_authenticated: true
                 }
         );
-        let bucket = bucket.filter(|name| {
+        let bucket = refusal.bucket.filter(|name| {
             key::check_bucket_name(name).is_ok()
                 && (is_authenticated || state.buckets.contains_key(*name))
         });
-        self.record_in_group(
-            &Group {
-                code,
-                token_state,
-                token,
-                bucket: bucket.map(str::to_owned),
-            },
-            last,
-        );
+        let group = Group {
+            code: refusal.code,
+            token_state,
+            token,
+            bucket: bucket.map(str::to_owned),
+        };
+
+        let now = Moment {
+            steady_ms: SteadyTime::now().as_millis(),
+            wall_ms: WallTime::now().as_millis(),
+        };
+        let requests = self.telemetry.data_requests_total();
+        self.table.lock().count(&group, refusal, requests, now);
     }
 
-    pub(super) fn record_in_group(&self, group: &Group, last: LastRefusal) {
-        self.table.lock().count(
-            group,
-            last,
-            Moment {
-                steady_ms: SteadyTime::now().as_millis(),
-                wall_ms: WallTime::now().as_millis(),
-            },
-        );
+    /// Counts a refusal before routing. `message` must quote nothing that the client sent.
+    pub fn record_connection(&self, code: &'static str, message: &str, from: Option<IpAddr>) {
+        let anonymous = PresentedCredential::from_request(None, || None);
+        self.record(Refusal::of_connection(code, message, from), &anonymous);
     }
 
     /// Returns this node's groups of refusals. `include` selects groups by whether they keep

@@ -1,4 +1,4 @@
-//! Detects that many requests of devices are rejected. Usually another alarm names the cause, and
+//! Detects that many requests of devices are refused. Usually another alarm names the cause, and
 //! this one shows the effect. Otherwise it names the problem code and the clients. It never quotes
 //! a request.
 
@@ -6,19 +6,17 @@ use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_observe::alarm::Finding;
-use ringfort_observe::alarm::rejections::{Fault, ManyRejected};
+use ringfort_observe::refusals::recent::{Fault, RefusedShare};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 
 impl Alarms {
-    pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
+    pub(super) fn requests_refused(&self, failing: &[RefusalView]) -> Option<Finding> {
         let state = self.control.state();
-        let rejections = self
-            .refusals
-            .many_rejected(self.telemetry.data_requests_total());
-        let (code, fault) = match (&rejections, failing.first()) {
-            (Some(rejections), _) => (rejections.code, rejections.fault),
+        let share = self.refusals.large_share();
+        let (code, fault) = match (&share, failing.first()) {
+            (Some(share), _) => (share.code, share.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Client),
         };
 
@@ -30,11 +28,7 @@ impl Alarms {
         let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
         let cause: Vec<String> = group_text
             .into_iter()
-            .chain(
-                rejections
-                    .as_ref()
-                    .map(|rejections| describe(rejections, &state)),
-            )
+            .chain(share.as_ref().map(|share| describe(share, &state)))
             .collect();
 
         let finding = Finding::new(
@@ -43,9 +37,9 @@ impl Alarms {
             cause.join(" ") + &top_clients,
             advice(code, fault),
         );
-        let removed = rejections
+        let removed = share
             .as_ref()
-            .and_then(|rejections| removed_bucket(rejections, &state));
+            .and_then(|share| removed_bucket(share, &state));
         Some(
             groups::add_facts(finding, failing, &state)
                 .about(removed.map(|name| ResourceKind::Bucket.named(name))),
@@ -53,55 +47,54 @@ impl Alarms {
     }
 }
 
-/// The reason for the rejections, without text that a device chose. The message of a refusal that
+/// The reason for the refusals, without text that a device chose. The message of a refusal that
 /// blames the request is left out, because it may quote a value or a token.
-fn reason(rejections: &ManyRejected, state: &State) -> Option<String> {
-    match (rejections.code, rejections.fault) {
+fn reason(share: &RefusedShare, state: &State) -> Option<String> {
+    match (share.code, share.fault) {
         (_, Fault::Cluster)
         | (
             "tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected",
             _,
-        ) => Some(rejections.last_message.clone()),
-        (_, Fault::Client) => {
-            removed_bucket(rejections, state).map(|name| format!("bucket `{name}` was removed"))
-        }
+        ) => Some(share.tally.last_message.clone()),
+        _ => removed_bucket(share, state).map(|name| format!("bucket `{name}` was removed")),
     }
 }
 
 /// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead,
 /// once it recurs.
-fn removed_bucket<'m>(rejections: &'m ManyRejected, state: &State) -> Option<&'m str> {
-    rejections
+fn removed_bucket<'m>(share: &'m RefusedShare, state: &State) -> Option<&'m str> {
+    share
+        .tally
         .bucket
         .as_deref()
-        .filter(|name| rejections.code == "no_such_bucket" && state.was_bucket_removed(name))
+        .filter(|name| share.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn describe(rejections: &ManyRejected, state: &State) -> String {
-    let ManyRejected {
+fn describe(share: &RefusedShare, state: &State) -> String {
+    let RefusedShare {
         requests,
         refused,
         fault,
         code,
-        times,
-        top_address,
-        ..
-    } = rejections;
+        tally,
+    } = share;
+    let times = tally.count;
 
-    let reason = reason(rejections, state)
+    let reason = reason(share, state)
         .map(|reason| format!(" ({reason})"))
         .unwrap_or_default();
 
     // The two counts are read a moment apart, so `refused` may exceed `requests`.
     let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
-    let blame = match fault {
-        Fault::Cluster => "though nothing was wrong with them",
-        Fault::Client => "for what was asked",
+    let blame = if *fault == Fault::Cluster {
+        "though nothing was wrong with them"
+    } else {
+        "for what was asked"
     };
 
-    // Name an address only if most of these rejections came from it.
-    let top_address = top_address.filter(|(_, count)| count.saturating_mul(2) > *times);
+    // Name an address only if most of these refusals came from it.
+    let top_address = tally.top_address().filter(|(_, count)| count * 2 > times);
     let top_address = top_address
         .map(|(from, _)| format!(", most of these from {from}"))
         .unwrap_or_default();
@@ -137,7 +130,7 @@ fn advice(code: &str, fault: Fault) -> &'static str {
             "Give the workers a lease that is longer than their work, or let them extend it."
         }
         (_, Fault::Cluster) => "Look at the other alarms, then at the warnings in the log.",
-        (_, Fault::Client) => {
+        _ => {
             "Compare what these clients send with the definitions and limits here. The answer that they get names \
              the mistake."
         }

@@ -1,0 +1,313 @@
+//! Counts the refusals of the last minute by cause. A single bad request raises no alarm, but a
+//! large share of refused requests does, and so does a high rate of refused tokens.
+
+use core::net::IpAddr;
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Refusal;
+
+/// Refusals are counted over this window, in steps of [`STEP_MS`].
+const WINDOW_MS: u64 = 60_000;
+const STEP_MS: u64 = 5_000;
+/// Refusals must span this many steps to raise an alarm. A shorter burst, as after the loss of a
+/// machine, needs no operator.
+const STEPS_MIN: usize = 3;
+/// An alarm ends after this long without a refusal. Devices retry within seconds.
+const CLEAR_AFTER_MS: u64 = 15_000;
+/// Fewer refused requests in the window raise no alarm. One device that retries every few seconds
+/// causes this many.
+const REQUESTS_MIN: u64 = 20;
+/// Fewer refused tokens in the window raise no alarm. Four broken devices that retry each second
+/// cause 240.
+const TOKENS_MIN: u64 = 300;
+/// The share of refused requests that raises an alarm if the cluster is at fault.
+const CLUSTER_FAULT_PERCENT: u64 = 5;
+/// The share that raises an alarm if the clients are at fault. It is higher, because some programs
+/// routinely request missing keys.
+const CLIENT_FAULT_PERCENT: u64 = 50;
+/// The most codes that a step counts, apart from the three faults of tokens.
+const CODES_MAX: usize = 8;
+/// The most addresses for each code and step. This keeps the window below 400 KiB.
+const ADDRESSES_MAX: usize = 64;
+
+/// What has caused a refusal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// The request was valid.
+    Cluster,
+    /// The request was wrong, but its token was not.
+    Client,
+    MissingToken,
+    /// The token is unknown, removed or expired.
+    UnknownToken,
+    /// The token is valid, but does not permit the request.
+    ForbiddenToken,
+}
+
+impl Fault {
+    fn is_of_token(self) -> bool {
+        !matches!(self, Self::Cluster | Self::Client)
+    }
+}
+
+/// The refusals with one fault and code.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tally {
+    pub count: u64,
+    /// The latest message. It may quote the request, so it must not be shown unchecked.
+    pub last_message: String,
+    /// The bucket that the request with that message named, not validated.
+    pub bucket: Option<String>,
+    /// The counts by client address. Their sum is below `count` if addresses were left out.
+    pub by_address: BTreeMap<IpAddr, u64>,
+}
+
+impl Tally {
+    fn add(&mut self, later: &Self) {
+        self.count += later.count;
+        self.last_message.clone_from(&later.last_message);
+        self.bucket.clone_from(&later.bucket);
+        for (address, count) in &later.by_address {
+            *self.by_address.entry(*address).or_default() += count;
+        }
+    }
+
+    /// The most frequent address, with a lower bound on its count.
+    pub fn top_address(&self) -> Option<(IpAddr, u64)> {
+        let (address, count) = self.by_address.iter().max_by_key(|(_, count)| **count)?;
+        Some((*address, *count))
+    }
+}
+
+type Tallies = BTreeMap<(Fault, &'static str), Tally>;
+
+/// Refused requests that justify an alarm.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedShare {
+    /// All requests in the window, including refused connections.
+    pub requests: u64,
+    /// The number of refusals with this `fault`.
+    pub refused: u64,
+    pub fault: Fault,
+    /// The most frequent code, which `tally` counts.
+    pub code: &'static str,
+    pub tally: Tally,
+}
+
+/// Refused tokens that justify an alarm.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RefusedTokens {
+    pub by_fault: BTreeMap<Fault, u64>,
+    pub total: Tally,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct Recent {
+    steps: VecDeque<WindowStep>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct WindowStep {
+    began_ms: u64,
+    /// The total of requests when the step began.
+    requests: u64,
+    /// Refused connections, which never became requests.
+    connections: u64,
+    tallies: Tallies,
+}
+
+impl Recent {
+    /// Counts a refusal that has a fault. `requests` is the total of requests since the start.
+    pub(super) fn count(&mut self, refusal: &Refusal<'_>, requests: u64, now_ms: u64) {
+        self.advance(requests, now_ms);
+        let (Some(fault), Some(step)) = (refusal.fault, self.steps.back_mut()) else {
+            return;
+        };
+        step.connections += u64::from(refusal.last.route.is_none());
+
+        let key = (fault, refusal.code);
+        let codes = step.tallies.keys().filter(|key| !key.0.is_of_token());
+        if !fault.is_of_token() && !step.tallies.contains_key(&key) && codes.count() >= CODES_MAX {
+            return;
+        }
+
+        let tally = step.tallies.entry(key).or_default();
+        tally.count += 1;
+        if tally.last_message != refusal.message {
+            refusal.message.clone_into(&mut tally.last_message);
+            tally.bucket = refusal.bucket.map(str::to_owned);
+        }
+        if let Some(from) = refusal.last.from.map(|from| from.to_canonical())
+            && (tally.by_address.len() < ADDRESSES_MAX || tally.by_address.contains_key(&from))
+        {
+            *tally.by_address.entry(from).or_default() += 1;
+        }
+    }
+
+    fn advance(&mut self, requests: u64, now_ms: u64) {
+        let age_ms = |step: &WindowStep| now_ms.saturating_sub(step.began_ms);
+        if self.steps.back().is_none_or(|last| age_ms(last) >= STEP_MS) {
+            self.steps.push_back(WindowStep {
+                began_ms: now_ms,
+                requests,
+                ..WindowStep::default()
+            });
+        }
+        self.steps.retain(|step| age_ms(step) < WINDOW_MS);
+    }
+
+    /// Sums the refusals with these faults, if they span several steps and have not stopped.
+    fn lasting(&self, is_wanted: impl Fn(Fault) -> bool, now_ms: u64) -> Option<Tallies> {
+        let mut sums = Tallies::new();
+        let mut affected_ms = Vec::new();
+        for step in &self.steps {
+            for (key, tally) in step.tallies.iter().filter(|(key, _)| is_wanted(key.0)) {
+                sums.entry(*key).or_default().add(tally);
+                affected_ms.push(step.began_ms);
+            }
+        }
+        affected_ms.dedup();
+
+        let has_stopped = now_ms.saturating_sub(*affected_ms.last()?) >= CLEAR_AFTER_MS;
+        (affected_ms.len() >= STEPS_MIN && !has_stopped).then_some(sums)
+    }
+
+    /// The refused requests, if they are a large share. `requests` is the total since the start.
+    pub fn large_share(&mut self, requests: u64, now_ms: u64) -> Option<RefusedShare> {
+        self.advance(requests, now_ms);
+        let connections: u64 = self.steps.iter().map(|step| step.connections).sum();
+        let requests = requests.saturating_sub(self.steps.front()?.requests) + connections;
+
+        let share_above = |fault, percent: u64| {
+            let sums = self.lasting(|other| other == fault, now_ms)?;
+            let refused: u64 = sums.values().map(|tally| tally.count).sum();
+            if refused < REQUESTS_MIN || refused * 100 < requests * percent {
+                return None;
+            }
+
+            let ((_, code), tally) = sums.into_iter().max_by_key(|(_, tally)| tally.count)?;
+            Some(RefusedShare {
+                requests,
+                refused,
+                fault,
+                code,
+                tally,
+            })
+        };
+        share_above(Fault::Cluster, CLUSTER_FAULT_PERCENT)
+            .or_else(|| share_above(Fault::Client, CLIENT_FAULT_PERCENT))
+    }
+
+    /// The refused tokens, if there are many.
+    pub fn many_tokens(&mut self, requests: u64, now_ms: u64) -> Option<RefusedTokens> {
+        self.advance(requests, now_ms);
+        let mut tokens = RefusedTokens::default();
+        for ((fault, _), tally) in self.lasting(Fault::is_of_token, now_ms)? {
+            *tokens.by_fault.entry(fault).or_default() += tally.count;
+            tokens.total.add(&tally);
+        }
+        (tokens.total.count >= TOKENS_MIN).then_some(tokens)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ADDRESSES_MAX, CODES_MAX, Fault, Recent, Refusal};
+
+    fn refusal(code: &'static str, fault: Fault, host: u8) -> Refusal<'static> {
+        let from = Some([10, 0, 0, host].into());
+        let mut refusal = Refusal::of_connection(code, "two of three owners", from);
+        refusal.fault = Some(fault);
+        refusal.last.route = Some(("GET", "/"));
+        refusal
+    }
+
+    /// Simulates `requests` requests in each second, including the `refused` ones.
+    fn after(seconds: u64, requests: u64, refused: &[Refusal<'_>]) -> Recent {
+        let mut recent = Recent::default();
+        for second in 0..seconds {
+            for refusal in refused {
+                recent.count(refusal, (second + 1) * requests, second * 1000);
+            }
+        }
+        recent
+    }
+
+    #[test]
+    fn a_large_share_is_reported_with_its_most_frequent_code() {
+        let no_quorum = refusal("no_quorum", Fault::Cluster, 2);
+        let busy = refusal("busy", Fault::Cluster, 1);
+        let mut recent = after(30, 20, &[busy, no_quorum.clone(), no_quorum]);
+
+        let share = recent.large_share(600, 29_000).unwrap();
+        assert_eq!((share.fault, share.code), (Fault::Cluster, "no_quorum"));
+        assert_eq!((share.refused, share.requests), (90, 580));
+        assert_eq!(share.tally.top_address(), Some(([10, 0, 0, 2].into(), 60)));
+        assert_eq!(share.tally.last_message, "two of three owners");
+        assert_eq!(recent.large_share(600, 89_000), None, "it is over");
+    }
+
+    #[test]
+    fn a_burst_a_small_share_and_a_few_client_faults_are_not_reported() {
+        let reported = |seconds, requests, fault| {
+            let mut recent = after(seconds, requests, &vec![refusal("code", fault, 1); 3]);
+            let share = recent.large_share(seconds * requests, (seconds - 1) * 1000);
+            share.map(|share| share.fault)
+        };
+        assert_eq!(reported(5, 20, Fault::Cluster), None);
+        assert_eq!(reported(30, 1000, Fault::Cluster), None);
+        assert_eq!(reported(30, 20, Fault::Client), None);
+        assert_eq!(reported(30, 5, Fault::Client), Some(Fault::Client));
+        assert_eq!(reported(30, 3, Fault::UnknownToken), None);
+    }
+
+    #[test]
+    fn refused_connections_count_as_requests() {
+        let closed = vec![Refusal::of_connection("tls_handshake", "", None); 3];
+        let share = after(30, 0, &closed).large_share(0, 29_000).unwrap();
+        assert_eq!((share.requests, share.refused), (90, 90));
+    }
+
+    /// Ten tokens from each of `hosts` addresses are refused in each second.
+    fn refused_tokens(seconds: u64, hosts: u8) -> Recent {
+        let of_host = |host| {
+            let mut refused = vec![refusal("unauthorized", Fault::UnknownToken, host); 9];
+            refused.push(refusal("forbidden", Fault::ForbiddenToken, host));
+            refused
+        };
+        after(seconds, 0, &Vec::from_iter((1..=hosts).flat_map(of_host)))
+    }
+
+    #[test]
+    fn many_refused_tokens_are_reported_while_the_refusals_last() {
+        let few = vec![refusal("unauthorized", Fault::MissingToken, 1); 4];
+        assert_eq!(after(600, 0, &few).many_tokens(0, 600_000), None);
+        assert_eq!(refused_tokens(9, 100).many_tokens(0, 9_000), None, "burst");
+
+        let mut recent = refused_tokens(20, 5);
+        let tokens = recent.many_tokens(0, 29_000).unwrap();
+        let expected = [(Fault::UnknownToken, 900), (Fault::ForbiddenToken, 100)];
+        assert_eq!(tokens.by_fault, expected.into());
+        assert_eq!(tokens.total.by_address.len(), 5);
+        assert_eq!(recent.many_tokens(0, 35_000), None);
+
+        let minute = refused_tokens(600, 5).many_tokens(0, 599_000).unwrap();
+        assert_eq!(minute.total.count, 3_000);
+    }
+
+    #[test]
+    fn the_window_is_bounded_and_keeps_room_for_tokens() {
+        let codes = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"];
+        let of_code = |code| (0..200).map(move |host| refusal(code, Fault::Cluster, host));
+        let mut refused = Vec::from_iter(codes.into_iter().flat_map(of_code));
+        refused.push(refusal("forbidden", Fault::ForbiddenToken, 1));
+
+        let recent = after(100, 0, &refused);
+        assert_eq!(recent.steps.len(), 12);
+        for step in &recent.steps {
+            assert_eq!(step.tallies.len(), CODES_MAX + 1);
+            let addresses = step.tallies.values().map(|tally| tally.by_address.len());
+            assert_eq!(addresses.max(), Some(ADDRESSES_MAX));
+        }
+    }
+}
