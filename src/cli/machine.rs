@@ -15,8 +15,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
 use ringfort_cluster::members::{Liveness, ServingState};
-use ringfort_cluster::restart;
 use ringfort_diagnostics::inside::Inside;
+use ringfort_proto::control::operations::RESTART_GAP_MS;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A restart can take long, because a stop waits for open requests and a start replays the journal.
@@ -77,7 +77,7 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
         .await?;
     output::note(format_args!("{machine} restarts ..."));
 
-    tokio::time::sleep(restart::RESTART_GAP_MIN).await;
+    tokio::time::sleep(Duration::from_millis(RESTART_GAP_MS)).await;
     while requested_at.elapsed() < RESTART_TIMEOUT {
         if has_restarted(client, &path, requested_at.elapsed()).await == Some(true) {
             output::note(format_args!("{machine} serves again"));

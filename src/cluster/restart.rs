@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::time::{self, WallTime};
+use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -24,9 +24,6 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
 use ringfort_runtime::{Runtime, worker};
 
-/// The minimum time between restarts of different machines, long enough for the peers to notice
-/// that one is stopping.
-pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
 /// The timeout of a restart request. The target validates its configuration before it responds.
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for each peer in [`Restarts::wait_for_peers_to_catch_up`].
@@ -68,10 +65,7 @@ impl Restarts {
     pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let not_found = || NodeError::NotFound {
-            what: "node",
-            name: node.to_string(),
-        };
+        let not_found = || NodeError::not_found("node", node);
         let name = &state.member(node).ok_or_else(not_found)?.name;
 
         self.check_restart(&state, node, name)?;
@@ -92,29 +86,26 @@ impl Restarts {
             .map_err(|error| refused(&error))
     }
 
-    /// Records the restart in the audit log, unless another machine is restarting.
+    /// Claims and audits the restart, unless another machine is restarting.
     async fn claim_restart(
         &self,
         caller: &Caller,
         node: NodeId,
         audit_text: String,
     ) -> Result<(), NodeError> {
-        let record = AuditAction::RestartNode.on_node(node);
-        check_no_recent_restart(&self.control.state(), node, u64::MAX)?;
-        self.control
-            .record_audit(caller, record.clone(), audit_text)
-            .await?;
-
-        // The audit log has the same order on all machines, so the later of two concurrent restarts
-        // is refused.
-        let state = self.control.state();
-        let own_seq = state
-            .audit
-            .entries()
-            .rev()
-            .find(|entry| entry.record == record)
-            .map_or(u64::MAX, |entry| entry.seq);
-        check_no_recent_restart(&state, node, own_seq)
+        let operations = || self.control.state().sections.operations.clone();
+        if operations().may_restart(node, WallTime::now().as_millis()) {
+            let record = AuditAction::RestartNode.on_node(node);
+            self.control
+                .record_audit(caller, record, audit_text)
+                .await?;
+            if operations().is_restart_granted(node) {
+                return Ok(());
+            }
+        }
+        Err(conflict_error(
+            "another machine is restarting; try again when it is back",
+        ))
     }
 
     /// Restarts this machine on its own initiative. The caller must have checked that a restart is
@@ -279,27 +270,4 @@ impl Restarts {
             Err(error) => Err(ConfigCheckError::Unchecked(error)),
         }
     }
-}
-
-/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`].
-/// Only entries with a sequence number below `before_seq` count.
-fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
-    let mut entries = state
-        .audit
-        .entries()
-        .rev()
-        .filter(|entry| entry.seq < before_seq);
-
-    let last = entries.find(|entry| {
-        entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node)
-    });
-
-    if let Some(entry) = last
-        && WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)
-    {
-        return Err(conflict_error(
-            "another machine is restarting; try again when it is back",
-        ));
-    }
-    Ok(())
 }

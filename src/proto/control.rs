@@ -58,6 +58,7 @@ pub mod layout;
 pub mod maker;
 pub mod members;
 mod migrate;
+pub mod operations;
 pub mod orphans;
 pub mod part;
 pub mod precondition;
@@ -551,16 +552,28 @@ impl State {
         let applied = self.apply(command)?;
 
         if is_audited && let Some(outcome) = applied.outcome() {
+            let anchors = (self.audit.anchor(), self.access_audit.anchor());
             if concerns_access {
-                self.access_audit
-                    .push(by.clone(), what.clone(), record.clone(), outcome);
+                let entry =
+                    self.access_audit
+                        .push(by.clone(), what.clone(), record.clone(), outcome);
+                self.sections
+                    .operations
+                    .follow_access_change(&entry, &self.invites);
             }
-            let chain = if is_of_session {
-                &mut self.sections.session_audit
+            if is_of_session {
+                self.sections.session_audit.push(by, what, record, outcome);
             } else {
-                &mut self.audit
-            };
-            chain.push(by, what, record, outcome);
+                let entry = self.audit.push(by, what, record, outcome);
+                self.sections.operations.follow_change(&entry);
+            }
+
+            // A restarted node would derive the operations without the dropped entries.
+            if self.level() < Level::FOUR
+                && anchors != (self.audit.anchor(), self.access_audit.anchor())
+            {
+                self.derive_operations();
+            }
         }
         Ok(applied)
     }

@@ -237,18 +237,19 @@ impl Log {
         })
     }
 
-    /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
+    /// Adds an entry and returns it. Drops the oldest chunk once the rest holds
+    /// [`AUDIT_ENTRIES_MAX`] entries.
     pub fn push(
         &mut self,
         by: Attribution,
         what: String,
         record: Option<AuditRecord>,
         outcome: Outcome,
-    ) {
+    ) -> Entry {
         let previous = self.head();
         let mut entry = Entry::new(previous.seq.saturating_add(1), by, what, record, outcome);
         entry.hash = entry.expected_hash(&previous.hash);
-        self.append(entry);
+        self.append(entry.clone());
 
         let kept: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
         let oldest = self.chunks.first();
@@ -259,6 +260,7 @@ impl Log {
                 hash: entry.hash,
             });
         }
+        entry
     }
 
     /// The entries' records by sequence number. The control state stores them in a section of its

@@ -1,26 +1,24 @@
 //! An invite or sign-in link is valid only while its maker, the admin who created it, is still an
 //! admin and still has the same token or password.
-//!
-//! The stored form of an invite has no field for its maker. The audit entry that is committed with
-//! the invite names the maker, and its record has the stamp: a fingerprint of the maker's
-//! credential.
+//! [`super::operations`] keeps the makers of invites.
 
+use serde::{Deserialize, Serialize};
+
+use crate::access::audit::Via;
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
-use crate::access::audit::{Outcome, Via};
 use crate::access::scope::Need;
 use crate::control::State;
 use crate::control::members::Invite;
 use crate::control::sign_on;
-use crate::resource::{Resource, ResourceKind};
 use ringfort_base::{checksum, codec};
 
-/// The admin who made an invite or a link.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The admin who made an invite or a link. Stored in the control state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IssuingAdmin {
     pub name: String,
     pub via: Via,
     /// Distinguishes this token or password from a later one under the same name.
-    stamp: String,
+    pub(super) stamp: String,
 }
 
 impl IssuingAdmin {
@@ -34,28 +32,13 @@ impl IssuingAdmin {
         })
     }
 
-    /// The maker of an invite; `None` if the audit log no longer has its entry.
+    /// The maker of an invite, if it is known.
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let expected = invite_reference(invite);
-        let (entry, stamp) =
-            state
-                .access_audit
-                .entries()
-                .rev()
-                .find_map(|entry| match &entry.record.detail {
-                    Some(Detail::Invite { reference, stamp }) if *reference == expected => {
-                        Some((entry, stamp.clone()))
-                    }
-                    _ => None,
-                })?;
-        Some(Self {
-            name: entry.by.name.clone(),
-            via: entry.by.via,
-            stamp,
-        })
+        let (id, _) = state.invites.iter().find(|it| it.1.hash == invite.hash)?;
+        state.sections.operations.invite_makers.get(id).cloned()
     }
 
-    /// The audit record for a new invite, which [`IssuingAdmin::of_invite`] reads.
+    /// The audit record for a new invite, which names this admin's credential.
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
         let stamp = self.stamp.clone();
         AuditRecord::from(AuditAction::InviteNode).with_detail(Detail::Invite {
@@ -81,44 +64,22 @@ pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
 /// Whether the maker of the open invite for a second site can no longer reach the data that it
 /// shares. An invite whose maker is unknown counts as revoked.
 pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
-    let is_invite = |record: &AuditRecord| {
-        record.action == AuditAction::Grant && record.resources == [Resource::SITE]
-    };
-    let Some(entry) = state
-        .access_audit
-        .entries()
-        .rev()
-        .find(|entry| is_invite(&entry.record))
-    else {
+    let Some((via, name)) = &state.sections.operations.site_invite_maker else {
         return true;
     };
 
-    // A token or user may have been created again under the maker's name.
-    let mut later = state
-        .access_audit
-        .entries()
-        .filter(|later| later.seq > entry.seq);
-    let kind = if entry.by.via == Via::Token {
-        ResourceKind::Token
-    } else {
-        ResourceKind::User
-    };
-    let maker = kind.named(&entry.by.name);
-    let is_removed = later
-        .any(|later| later.outcome == Outcome::Removed && later.record.resources.contains(&maker));
-
-    let has_access = match entry.by.via {
-        Via::Local => return false,
+    let has_access = match via {
+        Via::Local => true,
         Via::Anonymous => false,
-        Via::Token => (state.tokens.values()).any(|token| {
-            token.name == entry.by.name && token.expires_ms.is_none_or(|expires| now_ms < expires)
+        Via::Token => state.tokens.values().any(|token| {
+            token.name == *name && token.expires_ms.is_none_or(|expires| now_ms < expires)
         }),
         Via::Session => state
             .users
-            .get(&entry.by.name)
+            .get(name)
             .is_some_and(|user| Need::Data.met_by(&user.scopes)),
     };
-    is_removed || !has_access
+    !has_access
 }
 
 /// The credential stamp of this token or user. `None` unless it is a valid admin.
@@ -149,7 +110,7 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Strin
 }
 
 /// Identifies an invite without revealing the hash of its secret.
-fn invite_reference(invite: &Invite) -> String {
+pub(super) fn invite_reference(invite: &Invite) -> String {
     digest(&[&invite.hash])
 }
 
@@ -198,6 +159,8 @@ mod tests {
         state
             .access_audit
             .push(by, audited.to_owned(), None, Outcome::Made);
+        state.invites.insert(1, INVITE);
+        state.derive_operations();
         state
     }
 

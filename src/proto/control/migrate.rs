@@ -49,6 +49,10 @@ impl State {
 
 /// Converts the state after its level has risen from `old`.
 pub(super) fn after_raise(state: &mut State, old: Level) {
+    // All nodes must begin to store the same operations, whenever each of them last started.
+    if old < Level::FOUR {
+        state.derive_operations();
+    }
     if old >= LEVEL_TWO || state.level() < LEVEL_TWO {
         return;
     }

@@ -24,12 +24,13 @@ use crate::change_log::sink::AllSinks;
 use crate::control::State;
 use crate::control::copy::RestoredCopy;
 use crate::control::history::History;
+use crate::control::operations::Operations;
 use crate::control::trust::Trust;
 use crate::control::update::Update;
 use crate::documents::Documents;
 use crate::hub::HubState;
 use crate::kv::object::Stamp;
-use crate::level::Format;
+use crate::level::{Format, Level};
 use crate::register::Fences;
 use crate::secret::Secret;
 use crate::site::Site;
@@ -80,6 +81,7 @@ const SESSION_AUDIT: u32 = 29;
 const SOURCE_TABLES: u32 = 30;
 const ROLLED_BACK_PACKAGE: u32 = 31;
 const FLEET_GENERATIONS: u32 = 32;
+const OPERATIONS: u32 = 33;
 
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -128,6 +130,7 @@ pub struct Sections {
     /// is still in place.
     pub rolled_back_package: Option<PackageId>,
     pub fleet_generations: Shared<FleetGenerations>,
+    pub operations: Shared<Operations>,
 }
 
 impl Sections {
@@ -163,6 +166,7 @@ impl Sections {
             session_audit,
             rolled_back_package,
             fleet_generations,
+            operations,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let tables: BTreeMap<_, _> = sources
@@ -225,6 +229,8 @@ impl Sections {
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
             (fleet_generations.removals > 0)
                 .then(|| (FLEET_GENERATIONS, postcard::to_vec(fleet_generations))),
+            (state.level() >= Level::FOUR && **operations != Operations::default())
+                .then(|| (OPERATIONS, postcard::to_vec(operations))),
         ];
         all.into_iter()
             .flatten()
@@ -267,6 +273,7 @@ impl Sections {
                 SITE_CLOCK => sections.site.clock_offset_ms = decode_exact(bytes)?,
                 ROLLED_BACK_PACKAGE => sections.rolled_back_package = Some(decode_exact(bytes)?),
                 FLEET_GENERATIONS => sections.fleet_generations = decode_exact(bytes)?,
+                OPERATIONS => sections.operations = decode_exact(bytes)?,
                 SESSION_AUDIT => {
                     let records;
                     (sections.session_audit, records) = decode_exact(bytes)?;
@@ -367,6 +374,9 @@ fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
     state.update = decode_next(&mut tail)?;
     state.tasks = decode_next::<Tasks>(&mut tail)?.into();
     state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
+    if state.level() < Level::FOUR {
+        state.derive_operations();
+    }
     tail.is_empty().then_some(state)
 }
 

@@ -81,8 +81,8 @@ pub enum AuditAction {
     Recover,
 }
 
-/// A value that the cluster keeps nowhere but in its audit log. Stored: variants are appended,
-/// never reordered.
+/// What a record says beyond its action and resources. Stored: variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
     Release(Box<Preview>),

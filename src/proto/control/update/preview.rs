@@ -1,7 +1,6 @@
-//! A preview is a release that an admin has verified but not yet rolled out. It is stored in the
-//! record of an audit entry, because no command fits: `UpdateCommand::Offer` would replace the last
-//! rollout and so prevent its rollback, and a new command cannot be used while a rollback to an
-//! older release is possible.
+//! A preview is a release that an admin has verified but not yet rolled out. It is one of the
+//! [`operations`](crate::control::operations). `UpdateCommand::Offer` cannot store it, because that
+//! would replace the last rollout and so prevent its rollback.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
@@ -60,19 +59,21 @@ impl State {
     /// was verified.
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
         let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) =
-            self.open_check()?
+            self.sections.operations.checked_release.as_ref()?
         else {
             return None;
         };
 
         let replaced = self.check_offer(&preview.release, preview.file).ok()??;
-        Some((Preview::clone(preview), replaced, at_ms))
+        Some((Preview::clone(preview), replaced, *at_ms))
     }
 
     /// The version of the waiting release, and where it came from.
     pub fn waiting_origin(&self) -> Option<(String, Origin)> {
         let (preview, ..) = self.waiting_release()?;
-        let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else {
+        let (Detail::OfferedRelease { sha256, .. }, _) =
+            self.sections.operations.checked_release.as_ref()?
+        else {
             return Some((preview.release, Origin::Upload));
         };
 
@@ -82,24 +83,5 @@ impl State {
             Origin::Hub(*sha256)
         };
         Some((preview.release, origin))
-    }
-
-    /// The last check of a release and its time, unless an admin has since cancelled it or begun an
-    /// update.
-    fn open_check(&self) -> Option<(&Detail, u64)> {
-        let actions = [
-            AuditAction::CheckRelease,
-            AuditAction::CancelRelease,
-            AuditAction::BeginUpdate,
-        ];
-        let entry = self
-            .audit
-            .entries()
-            .rfind(|entry| actions.contains(&entry.record.action))?;
-        if entry.record.action != AuditAction::CheckRelease {
-            return None;
-        }
-
-        Some((entry.record.detail.as_ref()?, entry.by.at_ms))
     }
 }

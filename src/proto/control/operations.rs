@@ -1,0 +1,105 @@
+//! Keeps the operations that admins have begun: invites, a checked release and a restart.
+//!
+//! The commands for these carry their details in an audit record. Applying such a command updates
+//! [`Operations`], which outlives the audit entry. Below format level 4 the section cannot be
+//! stored, so it is derived from the audit log instead.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::audit::record::{AuditAction, Detail};
+use crate::access::audit::{Entry, Outcome, Via};
+use crate::control::State;
+use crate::control::maker::{IssuingAdmin, invite_reference};
+use crate::control::members::Invite;
+use crate::resource::{Resource, ResourceKind};
+use ringfort_base::id::NodeId;
+
+/// The minimum time between restarts of different machines, long enough for the peers to notice
+/// that one is stopping.
+pub const RESTART_GAP_MS: u64 = 5_000;
+
+/// Stored as a section of the control state.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Operations {
+    /// The maker of each invite, by the invite's id.
+    pub(super) invite_makers: BTreeMap<u64, IssuingAdmin>,
+    /// Who made the last invite for a second site, unless that user or token has been removed.
+    pub(super) site_invite_maker: Option<(Via, String)>,
+    /// The last checked release and the time of the check, until it is cancelled or rolled out.
+    pub(super) checked_release: Option<(Detail, u64)>,
+    /// The machine that was last allowed to restart, and when.
+    restart: Option<(NodeId, u64)>,
+}
+
+impl State {
+    /// Derives the operations from the entries that the audit log still has.
+    pub(super) fn derive_operations(&mut self) {
+        let mut operations = Operations::default();
+        for entry in self.audit.entries() {
+            operations.follow_change(entry);
+        }
+        for entry in self.access_audit.entries() {
+            operations.follow_access_change(entry, &self.invites);
+        }
+        self.sections.operations = operations.into();
+    }
+}
+
+impl Operations {
+    pub(super) fn follow_change(&mut self, Entry { record, by, .. }: &Entry) {
+        if record.action == AuditAction::CheckRelease {
+            self.checked_release = record.detail.clone().map(|release| (release, by.at_ms));
+        } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
+            self.checked_release = None;
+        } else if record.action == AuditAction::RestartNode
+            && let Some(node) = record.node
+            && self.may_restart(node, by.at_ms)
+        {
+            self.restart = Some((node, by.at_ms));
+        }
+    }
+
+    pub(super) fn follow_access_change(&mut self, entry: &Entry, invites: &BTreeMap<u64, Invite>) {
+        let Entry { record, by, .. } = entry;
+        self.invite_makers.retain(|id, _| invites.contains_key(id));
+        if let Some(Detail::Invite { reference, stamp }) = &record.detail
+            && let Some((id, _)) = invites
+                .iter()
+                .find(|it| invite_reference(it.1) == *reference)
+        {
+            let maker = IssuingAdmin {
+                name: by.name.clone(),
+                via: by.via,
+                stamp: stamp.clone(),
+            };
+            self.invite_makers.insert(*id, maker);
+        }
+
+        if record.action == AuditAction::Grant && record.resources == [Resource::SITE] {
+            self.site_invite_maker = Some((by.via, by.name.clone()));
+        } else if entry.outcome == Outcome::Removed {
+            // A token or user that is created again under the same name must not revive the invite.
+            self.site_invite_maker.take_if(|(via, name)| match via {
+                Via::Token => record.resources.contains(&ResourceKind::Token.named(name)),
+                Via::Session => record.resources.contains(&ResourceKind::User.named(name)),
+                Via::Local | Via::Anonymous => false,
+            });
+        }
+    }
+
+    /// Whether no other machine has been allowed to restart within [`RESTART_GAP_MS`].
+    pub fn may_restart(&self, node: NodeId, now_ms: u64) -> bool {
+        self.restart
+            .is_none_or(|(last, at_ms)| last == node || now_ms.abs_diff(at_ms) >= RESTART_GAP_MS)
+    }
+
+    /// Of two concurrent restarts, only the first in the control log is granted.
+    pub fn is_restart_granted(&self, node: NodeId) -> bool {
+        self.restart.is_some_and(|(granted, _)| granted == node)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,102 @@
+use super::{AuditAction, Invite, IssuingAdmin, NodeId, Operations, RESTART_GAP_MS, State, Via};
+use crate::access::audit::record::AuditRecord;
+use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution};
+use crate::control::Command;
+use crate::control::members::Change;
+use crate::level::Level;
+use crate::release_file::{Preview, ReleaseFile};
+use ringfort_base::codec;
+
+const INVITE: Invite = Invite {
+    hash: [0; 32],
+    made_ms: 10,
+    expires_ms: 100,
+    replaces: None,
+    used_by: None,
+};
+
+fn apply(state: &mut State, command: Command, record: AuditRecord, at_ms: u64) {
+    let by = Attribution {
+        name: "ops".to_owned(),
+        via: Via::Local,
+        from: None,
+        at_ms,
+    };
+    let command = command.with_audit(by, String::new(), record);
+    state.apply(command).unwrap();
+}
+
+fn restart(state: &mut State, node: u64, at_ms: u64) -> bool {
+    let record = AuditAction::RestartNode.on_node(NodeId(node));
+    apply(state, Command::Note, record, at_ms);
+    state.sections.operations.is_restart_granted(NodeId(node))
+}
+
+/// A state with an invite, a checked release and a restart.
+fn with_operations(level: Level) -> State {
+    let mut state = State::default();
+    state.sections.format = level.format();
+
+    let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
+    let invite = Command::Cluster(Change::Invite {
+        hash: INVITE.hash,
+        made_ms: INVITE.made_ms,
+        expires_ms: INVITE.expires_ms,
+        replaces: None,
+    });
+    apply(&mut state, invite, maker.audit_record(&INVITE), 1);
+
+    let preview = Preview {
+        release: "9.0.0".to_owned(),
+        file: ReleaseFile {
+            bytes: 5,
+            sha256: [7; 32],
+        },
+    };
+    let check = preview.audit_record(AuditAction::CheckRelease);
+    apply(&mut state, Command::Note, check, 2);
+    assert!(restart(&mut state, 1, 3));
+    state
+}
+
+fn fill_audit(state: &mut State) {
+    for _ in 0..AUDIT_ENTRIES_MAX + 64 {
+        apply(state, Command::NoteAccess, AuditAction::Inspect.into(), 4);
+    }
+}
+
+fn stored_and_read(state: &State) -> State {
+    postcard::from_bytes(&postcard::to_vec(state).unwrap()).unwrap()
+}
+
+#[test]
+fn operations_outlive_their_audit_entries_and_have_golden_bytes() {
+    let mut state = with_operations(Level::FOUR);
+    fill_audit(&mut state);
+
+    let read = stored_and_read(&state);
+    assert_eq!(IssuingAdmin::of_invite(&read, &INVITE).unwrap().name, "ops");
+    assert!(read.sections.operations.checked_release.is_some());
+
+    let hex = codec::hex(&postcard::to_vec(&state).unwrap());
+    let golden = format!("GOLDEN{}02010103", "07".repeat(32));
+    assert_eq!(&hex[hex.len() - 120..], golden);
+}
+
+#[test]
+fn below_level_four_a_running_and_a_restarted_node_agree() {
+    let mut state = with_operations(Level::OLDEST);
+    assert_ne!(*state.sections.operations, Operations::default());
+    assert_eq!(stored_and_read(&state), state);
+
+    fill_audit(&mut state);
+    assert!(stored_and_read(&state) == state);
+}
+
+#[test]
+fn the_later_of_two_restarts_is_refused_and_delays_no_third() {
+    let mut state = with_operations(Level::FOUR);
+    assert!(!restart(&mut state, 2, RESTART_GAP_MS));
+    assert!(restart(&mut state, 3, RESTART_GAP_MS + 3));
+    assert!(restart(&mut state, 3, RESTART_GAP_MS + 4));
+}
