@@ -31,7 +31,6 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::share_owner::Owner;
-use ringfort_runtime::stopping::Stopping;
 
 pub mod audit;
 pub mod certificate;
@@ -76,7 +75,6 @@ pub struct Access {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     permits: Arc<Permits>,
-    stopping: Stopping,
     pub(crate) hasher: Hasher,
     guard: Mutex<Guard>,
     claim: Mutex<Option<Claim>>,
@@ -90,7 +88,6 @@ impl Access {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
-            stopping: runtime.stopping.clone(),
             hasher: Hasher::default(),
             guard: Mutex::new(Guard::new(&random_secret()?)),
             claim: Mutex::default(),
@@ -183,10 +180,7 @@ impl Access {
             .ok()
             .and_then(|id| state.tokens.get_key_value(&id));
         let found = by_number.or_else(by_name);
-        let (id, token) = found.ok_or_else(|| NodeError::NotFound {
-            what: "token",
-            name: id_or_name.to_owned(),
-        })?;
+        let (id, token) = found.ok_or_else(|| NodeError::not_found("token", id_or_name))?;
 
         let what = format!("removes token {id}, `{}`", token.name);
         self.control

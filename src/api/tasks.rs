@@ -485,10 +485,7 @@ pub async fn program_heartbeat(
     let session = match session_text {
         Some(text) => Life::parse("life", &text)?,
         None => {
-            let random = rng::nonzero_u64().map_err(|source| NodeError::Io {
-                doing: "asking for randomness",
-                source,
-            })?;
+            let random = rng::nonzero_u64().map_err(NodeError::io("asking for randomness"))?;
             Life::new(&name, timeout_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
         }
     };

@@ -192,10 +192,7 @@ impl Devices {
         // A machine that is down would list the device again when it returns.
         require_all_responses(&unanswered)?;
         if row.last_contact.is_none() {
-            return Err(NodeError::NotFound {
-                what: "listed device",
-                name: id.to_owned(),
-            });
+            return Err(NodeError::not_found("listed device", id));
         }
 
         let text = format!(

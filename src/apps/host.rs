@@ -40,8 +40,10 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
 use ringfort_runtime::share::Pool;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
 pub use crate::version::shared::{Api, NestedCaller};
@@ -342,60 +344,6 @@ impl Host {
             .ok()
     }
 
-    /// Follows deployments and monitors the app, until the stopping node has finished its last
-    /// request.
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            () = self.closing.begun() => {}
-            () = Box::pin(self.follow_deployments()) => {}
-            () = Box::pin(self.monitor_health()) => {}
-        }
-
-        self.current.send_replace(RunningApp::default());
-        *self.shared.api.write() = None;
-    }
-
-    async fn follow_deployments(&self) {
-        let mut state_changes = self.control.watch_index();
-        let mut settings = self.packages.configuration.watch();
-        loop {
-            let state = self.control.state();
-            let RunningApp {
-                revision, problem, ..
-            } = self.current.borrow().clone();
-            let is_retry_due =
-                problem.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
-            if (revision != state.sections.app.revision || is_retry_due)
-                && !state.awaits_first_buckets()
-            {
-                self.switch_to(&state.sections.app).await;
-                self.publish_engine_health();
-            }
-
-            // A version that was deployed below format level 4 has no record of its buckets.
-            let is_active = |package: &Arc<Package>| {
-                state
-                    .sections
-                    .app
-                    .current()
-                    .is_some_and(|it| it.package == package.id)
-            };
-            if let Some(package) = self.package().filter(is_active)
-                && let Err(error) = self.packages.declare_buckets(&package).await
-            {
-                tracing::debug!(%error, "recording the app's buckets failed and will be retried");
-            }
-            drop(state);
-
-            let has_problem = self.current.borrow().problem.is_some();
-            tokio::select! {
-                _ = state_changes.changed() => {}
-                Ok(()) = settings.changed() => self.check_trust().await,
-                () = tokio::time::sleep(LOAD_RETRY_DELAY), if has_problem => {}
-            }
-        }
-    }
-
     fn publish_engine_health(&self) {
         let current = self.current.borrow();
         let lacks_process = current
@@ -535,38 +483,6 @@ impl Host {
         Ok(Some(Arc::new(Pages { current, earlier })))
     }
 
-    async fn monitor_health(&self) {
-        let mut changes = self.current.subscribe();
-        let mut period_began = time::mono();
-        while changes
-            .wait_for(|current| !current.calls.is_empty())
-            .await
-            .is_ok()
-        {
-            tick::next(HEALTH_CHECK_INTERVAL).await;
-            self.publish_engine_health();
-
-            if period_began.elapsed() >= ALARM_PERIOD {
-                period_began = time::mono();
-                self.current.send_modify(|current| {
-                    let recent = current
-                        .version
-                        .as_ref()
-                        .map(|it| std::mem::take(&mut it.stats.lock().recent));
-                    current.last_period = recent.unwrap_or_default();
-                });
-            }
-
-            if let Err(error) = self
-                .roll_back_if_failing()
-                .await
-                .and(self.publish_alarms().await)
-            {
-                tracing::debug!(%error, "a control command for the app failed and will be retried");
-            }
-        }
-    }
-
     /// Rolls a new version back if it fails on this node.
     async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
@@ -692,9 +608,8 @@ impl Host {
 
 async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>>, NodeError> {
     let doing = "preparing the app's pages";
-    let prepare =
-        move || VersionFiles::prepare(&package).map_err(|source| NodeError::Io { doing, source });
-    Ok(worker::block(doing, prepare).await?.map(Arc::new))
+    let prepare = move || VersionFiles::prepare(&package);
+    Ok(worker::block_io(doing, prepare).await?.map(Arc::new))
 }
 
 /// Checks that the code loads, in a temporary engine process. This works without a running node.
@@ -752,4 +667,112 @@ pub(crate) enum StartError {
     Package(#[from] NodeError),
     #[error(transparent)]
     Load(#[from] LoadError),
+}
+
+/// Follows deployments. The progress is the settings that the running version was checked against.
+impl Worker<Option<Arc<Settings>>> for Host {
+    const NAME: &str = "app";
+    const STOP: Stop = Stop::AtClose;
+
+    async fn work(self: &Arc<Self>, known: &mut Option<Arc<Settings>>) -> Wake {
+        let settings = self.packages.configuration.now();
+        if known
+            .replace(Arc::clone(&settings))
+            .is_some_and(|known| !Arc::ptr_eq(&known, &settings))
+        {
+            self.check_trust().await;
+        }
+
+        let state = self.control.state();
+        let RunningApp {
+            revision, problem, ..
+        } = self.current.borrow().clone();
+        let is_retry_due =
+            problem.is_some_and(|(_, failed_at)| failed_at.elapsed() >= LOAD_RETRY_DELAY);
+        if (revision != state.sections.app.revision || is_retry_due)
+            && !state.awaits_first_buckets()
+        {
+            self.switch_to(&state.sections.app).await;
+            self.publish_engine_health();
+        }
+
+        // A version that was deployed below format level 4 has no record of its buckets.
+        let is_active = |package: &Arc<Package>| {
+            state
+                .sections
+                .app
+                .current()
+                .is_some_and(|it| it.package == package.id)
+        };
+        if let Some(package) = self.package().filter(is_active)
+            && let Err(error) = self.packages.declare_buckets(&package).await
+        {
+            tracing::debug!(%error, "recording the app's buckets failed and will be retried");
+            worker::record_error(&error);
+        }
+
+        match self.current.borrow().problem {
+            Some(_) => Wake::ControlChangeOrTick(LOAD_RETRY_DELAY / 2),
+            None => Wake::ControlChange,
+        }
+    }
+
+    async fn signal(&self, known: &mut Option<Arc<Settings>>) {
+        let is_new =
+            |now: &Arc<Settings>| known.as_ref().is_none_or(|known| !Arc::ptr_eq(known, now));
+        let _never_closed = self
+            .packages
+            .configuration
+            .watch()
+            .wait_for(is_new)
+            .await
+            .is_ok();
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut Option<Arc<Settings>>) {
+        self.current.send_replace(RunningApp::default());
+        *self.shared.api.write() = None;
+    }
+}
+
+/// When the current period of the app's failure counts began.
+#[derive(Default)]
+pub struct HealthPeriod(Option<Instant>);
+
+/// Monitors the app once it has been called, and rolls back a version that fails.
+impl Worker<HealthPeriod> for Host {
+    const NAME: &str = "app health";
+    const STOP: Stop = Stop::AtClose;
+    const START: Wake = Wake::Signal;
+
+    async fn work(self: &Arc<Self>, period: &mut HealthPeriod) -> Wake {
+        self.publish_engine_health();
+
+        if period.0.get_or_insert_with(time::mono).elapsed() >= ALARM_PERIOD {
+            period.0 = Some(time::mono());
+            self.current.send_modify(|current| {
+                let recent = current
+                    .version
+                    .as_ref()
+                    .map(|it| std::mem::take(&mut it.stats.lock().recent));
+                current.last_period = recent.unwrap_or_default();
+            });
+        }
+
+        if let Err(error) = self
+            .roll_back_if_failing()
+            .await
+            .and(self.publish_alarms().await)
+        {
+            tracing::debug!(%error, "a control command for the app failed and will be retried");
+            worker::record_error(&error);
+        }
+        Wake::Signal
+    }
+
+    async fn signal(&self, _: &mut HealthPeriod) {
+        let mut changes = self.current.subscribe();
+        let _never_closed = changes.wait_for(|app| !app.calls.is_empty()).await.is_ok();
+        tick::next(HEALTH_CHECK_INTERVAL).await;
+    }
 }

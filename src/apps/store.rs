@@ -165,11 +165,7 @@ impl PackageStore {
             data_dir::make(&dir)
                 .and_then(|()| data_dir::write_whole(&dir.join(codec::hex(&id)), &bytes))
         };
-        if let Err(error) = worker::block(doing, move || {
-            write().map_err(|source| NodeError::Io { doing, source })
-        })
-        .await
-        {
+        if let Err(error) = worker::block_io(doing, write).await {
             tracing::warn!(%error, "the next start of the app needs a quorum");
         }
     }

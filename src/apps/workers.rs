@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::host::Host;
+use crate::host::RunningApp;
 use crate::manifest::WorkerSettings;
 use attempt::AttemptError;
 use ringfort_base::time;
@@ -26,7 +27,9 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
+use tokio::sync::watch;
 
 /// The length of a job's lease. If a machine dies, other machines can take its jobs after this
 /// time.
@@ -100,49 +103,6 @@ impl Workers {
             queues,
             host,
             running_jobs: Default::default(),
-        }
-    }
-
-    /// Starts the workers that the manifest declares. A worker outlives a deployment, so that its
-    /// job can finish, and idles while the current manifest does not need it.
-    pub async fn run(self: Arc<Self>) {
-        let mut version_changes = self.host.current.subscribe();
-        let mut worker_tasks = BTreeMap::<_, JoinHandle<()>>::new();
-        let mut dead_job_tasks = BTreeMap::<_, JoinHandle<()>>::new();
-        loop {
-            for (name, queue) in self
-                .host
-                .package()
-                .iter()
-                .flat_map(|package| &package.manifest.queues)
-            {
-                if queue.dead_job_settings().is_some() {
-                    let this = Arc::clone(&self);
-                    let name = name.clone();
-                    let entry = dead_job_tasks.entry(name.clone());
-                    entry.or_insert_with(|| {
-                        worker::keep("dead jobs", move || {
-                            Arc::clone(&this).watch_dead_jobs(name.clone())
-                        })
-                    });
-                }
-
-                for index in 0..queue.worker_settings().map_or(0, |it| it.at_once) {
-                    let this = Arc::clone(&self);
-                    let name = name.clone();
-                    let entry = worker_tasks.entry((name.clone(), index));
-                    entry.or_insert_with(|| {
-                        worker::keep("queue worker", move || {
-                            Arc::clone(&this).run_worker(name.clone(), index)
-                        })
-                    });
-                }
-            }
-
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                _ = version_changes.changed() => {}
-            }
         }
     }
 
@@ -370,6 +330,60 @@ impl Workers {
             {
                 return;
             }
+        }
+    }
+}
+
+/// The tasks that have been started, by queue.
+#[derive(Default)]
+pub struct StartedTasks {
+    workers: BTreeMap<(String, usize), JoinHandle<()>>,
+    dead_jobs: BTreeMap<String, JoinHandle<()>>,
+    version_changes: Option<watch::Receiver<RunningApp>>,
+}
+
+/// Starts the workers that the manifest declares. One outlives a deployment, so that its job can
+/// finish, and idles while the current manifest does not need it.
+impl Worker<StartedTasks> for Workers {
+    const NAME: &str = "app workers";
+
+    async fn work(self: &Arc<Self>, started: &mut StartedTasks) -> Wake {
+        started.version_changes = Some(self.host.current.subscribe());
+        for (name, queue) in self
+            .host
+            .package()
+            .iter()
+            .flat_map(|package| &package.manifest.queues)
+        {
+            if queue.dead_job_settings().is_some() {
+                let this = Arc::clone(self);
+                let name = name.clone();
+                let entry = started.dead_jobs.entry(name.clone());
+                entry.or_insert_with(|| {
+                    worker::keep("dead jobs", move || {
+                        Arc::clone(&this).watch_dead_jobs(name.clone())
+                    })
+                });
+            }
+
+            for index in 0..queue.worker_settings().map_or(0, |it| it.at_once) {
+                let this = Arc::clone(self);
+                let name = name.clone();
+                let entry = started.workers.entry((name.clone(), index));
+                entry.or_insert_with(|| {
+                    worker::keep("queue worker", move || {
+                        Arc::clone(&this).run_worker(name.clone(), index)
+                    })
+                });
+            }
+        }
+
+        Wake::Signal
+    }
+
+    async fn signal(&self, started: &mut StartedTasks) {
+        if let Some(version_changes) = &mut started.version_changes {
+            let _never_closed = version_changes.changed().await;
         }
     }
 }

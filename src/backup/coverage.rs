@@ -13,8 +13,10 @@ use tokio::sync::Notify;
 use super::view::{CONFIGURED, MachineBackups, OFF};
 use super::{Backups, plan};
 use ringfort_base::time::{self, WallTime, millis};
-use ringfort_base::{tick, units};
+use ringfort_base::units;
 use ringfort_proto::kv::backup::Schedule;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
+use std::sync::Arc;
 
 /// How often a node checks its own memory for a change.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
@@ -206,22 +208,6 @@ impl Backups {
         settings.backups.is_some() || settings.s3_backups.is_some()
     }
 
-    /// Keeps the verdict up to date. It sends nothing and reads no file while the cluster is empty
-    /// or backups are off.
-    pub(super) async fn watch_coverage(&self) {
-        loop {
-            let every = self.configuration.now().backup_every;
-            let knowledge = self.update_verdict();
-            if self.is_on()
-                && knowledge.has_data
-                && knowledge.needs_survey(every, WallTime::now().as_millis())
-            {
-                Box::pin(self.cluster_status()).await;
-            }
-            tick::next(CHECK_EVERY).await;
-        }
-    }
-
     fn update_verdict(&self) -> Knowledge {
         let now_ms = WallTime::now().as_millis();
         let is_on = self.is_on();
@@ -331,6 +317,25 @@ impl Backups {
             newest: survey.newest_ms.map(time::rfc3339),
             text,
         }
+    }
+}
+
+/// Keeps the verdict up to date. It sends nothing and reads no file while the cluster is empty or
+/// backups are off.
+impl Worker for Backups {
+    const NAME: &str = "backup coverage";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let every = self.configuration.now().backup_every;
+        let knowledge = self.update_verdict();
+        if self.is_on()
+            && knowledge.has_data
+            && knowledge.needs_survey(every, WallTime::now().as_millis())
+        {
+            Box::pin(self.cluster_status()).await;
+        }
+        Wake::Tick(CHECK_EVERY)
     }
 }
 

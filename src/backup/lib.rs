@@ -44,7 +44,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::{DataDisk, Pieces};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, shared};
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use ringfort_transfer::export;
@@ -102,7 +101,6 @@ pub struct Backups {
     disk: Arc<DataDisk>,
     store: Arc<DiskStore>,
     permits: Arc<Permits>,
-    stopping: Stopping,
     configuration: Arc<Configuration>,
     /// When the current schedule began, by the steady clock.
     scheduled_ms: AtomicU64,
@@ -156,7 +154,6 @@ impl Backups {
             disk: runtime.disk.clone(),
             store: runtime.store.clone(),
             permits: runtime.permits.clone(),
-            stopping: runtime.stopping.clone(),
             configuration: runtime.configuration.clone(),
             scheduled_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             failed: Mutex::default(),

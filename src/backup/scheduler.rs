@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
@@ -18,6 +17,7 @@ use super::NewBackup;
 use super::coverage::Verdict;
 use super::room::Room;
 use crate::{BackupFile, Backups, files};
+use ringfort_config::disk_share::DiskShare;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::caller::Caller;
@@ -25,6 +25,7 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// How often a node checks whether a backup is due.
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -39,7 +40,8 @@ const ACTIVITY: &str = "keeping a backup";
 const CHUNK_BYTES: u64 = 256 * 1024;
 
 /// State that carries over between attempts. It is reset when the backup settings change.
-struct AttemptHistory {
+pub struct AttemptHistory {
+    settings: Arc<Settings>,
     failures: u32,
     not_before: Instant,
     /// The expected size of the next backup. `None` means the size of the newest backup file.
@@ -48,6 +50,15 @@ struct AttemptHistory {
     /// interval, or until the data is a tenth smaller than `data_bytes`.
     expected_since: Instant,
     data_bytes: u64,
+}
+
+impl AttemptHistory {
+    fn is_outdated(&self, now: &Settings) -> bool {
+        let known = &self.settings;
+        now.backups != known.backups
+            || now.backup_without != known.backup_without
+            || now.backup_space != known.backup_space
+    }
 }
 
 fn is_disk_error(error: &NodeError) -> bool {
@@ -68,13 +79,8 @@ impl Backups {
         let Some(schedule) = self.schedule() else {
             return Ok(None);
         };
-        let read = move || {
-            files::list(&schedule.dir).map_err(|source| NodeError::Io {
-                doing: "listing backups",
-                source,
-            })
-        };
-        let files = worker::block("listing backups", read).await?;
+        let read = move || files::list(&schedule.dir);
+        let files = worker::block_io("listing backups", read).await?;
         Ok(Some(files.into_iter().map(|(_, kept)| kept).collect()))
     }
 
@@ -103,13 +109,10 @@ impl Backups {
         let (to, chunks) = mpsc::channel(1);
         worker::feed("reading a backup", to.clone(), async move {
             loop {
-                let read = worker::block("reading a backup", move || {
+                let read = worker::block_io("reading a backup", move || {
                     let mut chunk = Vec::new();
                     let read = (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk);
-                    read.map(|_| (file, chunk)).map_err(|source| NodeError::Io {
-                        doing: "reading a backup",
-                        source,
-                    })
+                    read.map(|_| (file, chunk))
                 });
                 let chunk;
                 (file, chunk) = match read.await {
@@ -128,118 +131,14 @@ impl Backups {
         Ok(chunks)
     }
 
-    /// Makes backups when they are due and watches over them, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let dir = self.default_dir();
-        self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim()))
-            .await;
-
-        tokio::select! {
-            () = Box::pin(self.follow_schedule()) => {}
-            () = Box::pin(self.watch_coverage()) => {}
-            () = Box::pin(self.watch_default_dir()) => {}
-        }
-    }
-
-    /// Deletes default backups that are in the way, or that backups in another place have replaced.
-    async fn watch_default_dir(&self) {
-        let mut tidied = (time::mono(), None);
-        loop {
-            let has_files = self.disk.reclaimable() > 0;
-            tick::next(if has_files {
-                SPACE_CHECK_INTERVAL
-            } else {
-                10 * SPACE_CHECK_INTERVAL
-            })
-            .await;
-            if !has_files {
-                continue;
-            }
-
-            let settings = self.configuration.now();
-            let dir = self.default_dir();
-            let inputs = Some((settings.backup_space, self.coverage.newest_ms()));
-            if !dir.is_disk_short() && tidied.0.elapsed() < DUE_CHECK_INTERVAL && tidied.1 == inputs
-            {
-                continue;
-            }
-            tidied = (time::mono(), inputs);
-
-            let is_replaced =
-                self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
-            let keep = settings
-                .backups
-                .as_ref()
-                .map(|it| it.keep)
-                .or(settings.s3_backups.as_ref().map(|it| it.keep));
-            let expiry_ms = match (self.coverage.newest_ms(), keep) {
-                (Some(newest_ms), Some(keep)) if is_replaced => {
-                    let kept_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
-                    Some(newest_ms.saturating_sub(kept_ms))
-                }
-                _ => None,
-            };
-            self.tidy(move || {
-                expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
-                dir.reclaim()
-            })
-            .await;
-        }
-    }
-
     /// Runs `delete`, which returns how many default backups it has deleted for lack of space.
     async fn tidy(&self, delete: impl FnOnce() -> io::Result<usize> + Send + 'static) {
-        match worker::block(ACTIVITY, || {
-            delete().map_err(|source| NodeError::Io {
-                doing: ACTIVITY,
-                source,
-            })
-        })
-        .await
-        {
+        match worker::block_io(ACTIVITY, delete).await {
             Ok(0) => {}
             Ok(_) => self.coverage.expire_survey(),
-            Err(error) => tracing::warn!(%error, "old default backups could not be deleted"),
-        }
-    }
-
-    async fn follow_schedule(&self) {
-        let mut settings = self.configuration.watch();
-        let mut without = settings.borrow().backup_without.clone();
-        while !self.stopping.has_begun() {
-            let current = Arc::clone(&settings.borrow_and_update());
-            let schedule = current.backups.clone();
-            let exclusions_changed =
-                std::mem::replace(&mut without, current.backup_without.clone()) != without;
-            let differs = |next: &Arc<Settings>| {
-                next.backups != schedule
-                    || next.backup_without != without
-                    || next.backup_space != current.backup_space
-            };
-
-            self.coverage.expire_survey();
-            *self.failed.lock() = None;
-            [&self.good_ms, &self.scheduled_ms]
-                .iter()
-                .for_each(|ms| ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed));
-            let mut history = AttemptHistory {
-                failures: 0,
-                not_before: time::mono(),
-                expected_bytes: exclusions_changed.then_some(0),
-                expected_since: time::mono(),
-                data_bytes: 0,
-            };
-
-            loop {
-                if let Some(schedule) = &schedule {
-                    self.attempt_scheduled_backup(schedule, &mut history).await;
-                }
-                tokio::select! {
-                 () = self.stopping.begun() => return,
-                 _changed = async { settings.wait_for(differs).await.is_ok() } => break,
-                 () = self.coverage.backup_needed.notified() => {}
-                 () = tokio::time::sleep(DUE_CHECK_INTERVAL), if schedule.is_some() => {}
-                }
+            Err(error) => {
+                tracing::warn!(%error, "old default backups could not be deleted");
+                worker::record_error(&error);
             }
         }
     }
@@ -328,6 +227,7 @@ impl Backups {
             .map(|error| error.to_string());
         if let Some(why) = &failed {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
+            worker::record_error(why);
         }
         *self.failed.lock() = failed;
     }
@@ -361,10 +261,7 @@ impl Backups {
         schedule: &Schedule,
         history: &mut AttemptHistory,
     ) -> Result<(), NodeError> {
-        let failed = |source| NodeError::Io {
-            doing: ACTIVITY,
-            source,
-        };
+        let failed = NodeError::io(ACTIVITY);
         if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_ms(0, 0).is_none() {
             self.good_ms
                 .store(SteadyTime::now().as_millis(), Ordering::Relaxed);
@@ -451,10 +348,7 @@ impl Backups {
         partial_path: &Path,
         history: &mut AttemptHistory,
     ) -> Result<(File, NewBackup), NodeError> {
-        let failed = |source| NodeError::Io {
-            doing: ACTIVITY,
-            source,
-        };
+        let failed = NodeError::io(ACTIVITY);
         let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
         let partial_path = partial_path.to_owned();
         let mut file = worker::block(ACTIVITY, move || {
@@ -536,13 +430,105 @@ impl Backups {
                 Err(room.out_of_space(needed, available))
             }
         };
-        worker::block(ACTIVITY, move || {
-            check().map_err(|source| NodeError::Io {
-                doing: ACTIVITY,
-                source,
-            })
+        worker::block_io(ACTIVITY, check).await
+    }
+}
+
+/// Makes backups when they are due.
+impl Worker<Option<AttemptHistory>> for Backups {
+    const NAME: &str = "backups";
+
+    async fn work(self: &Arc<Self>, history: &mut Option<AttemptHistory>) -> Wake {
+        if history.is_none() {
+            let dir = self.default_dir();
+            self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim()))
+                .await;
+        }
+
+        let settings = self.configuration.now();
+        if history.as_ref().is_none_or(|it| it.is_outdated(&settings)) {
+            self.coverage.expire_survey();
+            *self.failed.lock() = None;
+            for ms in [&self.good_ms, &self.scheduled_ms] {
+                ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+            }
+
+            let exclusions_changed = history
+                .as_ref()
+                .is_some_and(|it| it.settings.backup_without != settings.backup_without);
+            *history = Some(AttemptHistory {
+                settings: Arc::clone(&settings),
+                failures: 0,
+                not_before: time::mono(),
+                expected_bytes: exclusions_changed.then_some(0),
+                expected_since: time::mono(),
+                data_bytes: 0,
+            });
+        }
+
+        let (Some(schedule), Some(history)) = (&settings.backups, history) else {
+            return Wake::Signal;
+        };
+        self.attempt_scheduled_backup(schedule, history).await;
+        Wake::After(DUE_CHECK_INTERVAL)
+    }
+
+    async fn signal(&self, history: &mut Option<AttemptHistory>) {
+        let mut settings = self.configuration.watch();
+        let differs = |next: &Arc<Settings>| history.as_ref().is_none_or(|it| it.is_outdated(next));
+        tokio::select! {
+            _changed = async { settings.wait_for(differs).await.is_ok() } => {}
+            () = self.coverage.backup_needed.notified() => {}
+        }
+    }
+}
+
+/// When the default backups were last tidied, with the setting `backup_space` and the time of the
+/// newest backup then.
+#[derive(Default)]
+pub struct LastTidying(Option<(Instant, (DiskShare, Option<u64>))>);
+
+/// Deletes default backups that are in the way, or that backups in another place have replaced.
+impl Worker<LastTidying> for Backups {
+    const NAME: &str = "default backups";
+    const STOP: Stop = Stop::Cancel;
+    const START: Wake = Wake::After(SPACE_CHECK_INTERVAL);
+
+    async fn work(self: &Arc<Self>, tidied: &mut LastTidying) -> Wake {
+        if self.disk.reclaimable() == 0 {
+            return Wake::Tick(10 * SPACE_CHECK_INTERVAL);
+        }
+
+        let settings = self.configuration.now();
+        let dir = self.default_dir();
+        let inputs = (settings.backup_space, self.coverage.newest_ms());
+        let is_recent =
+            |(at, known): (Instant, _)| at.elapsed() < DUE_CHECK_INTERVAL && known == inputs;
+        if !dir.is_disk_short() && tidied.0.is_some_and(is_recent) {
+            return Wake::Tick(SPACE_CHECK_INTERVAL);
+        }
+        tidied.0 = Some((time::mono(), inputs));
+
+        let is_replaced =
+            self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
+        let keep = settings
+            .backups
+            .as_ref()
+            .map(|it| it.keep)
+            .or(settings.s3_backups.as_ref().map(|it| it.keep));
+        let expiry_ms = match (self.coverage.newest_ms(), keep) {
+            (Some(newest_ms), Some(keep)) if is_replaced => {
+                let kept_ms = time::millis(settings.backup_every).saturating_mul(keep as u64);
+                Some(newest_ms.saturating_sub(kept_ms))
+            }
+            _ => None,
+        };
+        self.tidy(move || {
+            expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
+            dir.reclaim()
         })
-        .await
+        .await;
+        Wake::Tick(SPACE_CHECK_INTERVAL)
     }
 }
 

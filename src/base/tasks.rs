@@ -19,28 +19,25 @@ pub use meter::{Caught, Metered};
 /// This many samples cover the last minute.
 const SAMPLES_MAX: usize = 13;
 
-/// What happens when a task fails.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// The task is restarted after a panic.
-    Kept,
-    /// The task cannot be restarted, so a panic ends the process.
-    Vital,
-    /// The task ends, as it eventually would anyway.
-    Once,
-    /// Like `Once`, on a blocking thread.
-    Blocking,
+crate::api_enum! {
+    /// What happens when a task fails.
+    pub enum Kind {
+        /// The task is restarted after a panic.
+        Kept = "kept",
+        /// The task cannot be restarted, so a panic ends the process.
+        Vital = "vital",
+        /// The task ends, as it eventually would anyway.
+        Once = "once",
+        /// Like `Once`, on a blocking thread.
+        Blocking = "blocking",
+    }
 }
 
-impl Kind {
-    /// The name in the API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Kept => "kept",
-            Self::Vital => "vital",
-            Self::Once => "once",
-            Self::Blocking => "blocking",
-        }
+crate::api_enum! {
+    pub enum WorkerState {
+        Active = "active",
+        Idle = "idle",
+        Stopped = "stopped",
     }
 }
 
@@ -62,6 +59,8 @@ pub struct TaskGroup {
 struct LatestEvents {
     started_at: WallTime,
     failure: Option<Failure>,
+    error: Option<Failure>,
+    state: Option<WorkerState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,8 +81,12 @@ pub struct TaskStats {
     pub begun_again: u64,
     /// When the last kept or vital task started.
     pub since: WallTime,
-    /// The last failure.
+    /// The last panic.
     pub failure: Option<Failure>,
+    /// The last error that the task has handled.
+    pub error: Option<Failure>,
+    /// `None` unless the task is a worker.
+    pub state: Option<WorkerState>,
     /// Total busy time since the process started.
     pub busy: Duration,
     /// How often the tasks were polled.
@@ -153,6 +156,10 @@ impl TaskGroup {
         self.update_last(|last| last.failure = Some(failure));
     }
 
+    pub fn set_state(&self, state: WorkerState) {
+        self.update_last(|last| last.state = Some(state));
+    }
+
     /// Records a restart.
     pub fn begun_again(&self) {
         self.restarts.fetch_add(1, Ordering::Relaxed);
@@ -164,6 +171,17 @@ impl TaskGroup {
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
             self.update_last(|last| last.started_at = WallTime::now());
         }
+    }
+}
+
+/// Records an error that a long-lived task has handled. Those of other tasks are ignored.
+pub fn record_error(name: &str, why: String) {
+    let groups = groups().read().unwrap_or_else(PoisonError::into_inner);
+    if let Some(group) = groups.get(name)
+        && matches!(group.kind, Kind::Kept | Kind::Vital)
+    {
+        let at = WallTime::now();
+        group.update_last(|last| last.error = Some(Failure { at, why }));
     }
 }
 
@@ -225,7 +243,7 @@ impl Drop for Turn<'_> {
 
         // Kept and vital tasks record their own failures, with the message.
         if !self.has_returned && matches!(self.group.kind, Kind::Once | Kind::Blocking) {
-            self.group.failed("a panic; the log has what it said");
+            self.group.failed("a panic; the log has its message");
         }
     }
 }
@@ -258,13 +276,15 @@ pub fn snapshot() -> Vec<TaskStats> {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         TaskStats {
             name,
-            kind: group.kind,
+            kind: group.kind.clone(),
             running: group.running.load(Ordering::Relaxed),
             begun: read(&group.starts),
             failed: read(&group.failed),
             begun_again: read(&group.restarts),
             since: last.started_at,
             failure: last.failure.clone(),
+            error: last.error.clone(),
+            state: last.state.clone(),
             busy: Duration::from_nanos(read(&group.busy_ns)),
             turns: read(&group.polls),
             longest: Duration::from_nanos(read(&group.longest_ns)),
@@ -326,7 +346,7 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> String {
     } else if let Some(text) = panic.downcast_ref::<String>() {
         text.clone()
     } else {
-        "a panic without words".to_owned()
+        "a panic without a message".to_owned()
     }
 }
 

@@ -180,10 +180,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     };
 
     let fetched = worker::block("downloading the release", move || {
-        let failed = |source| NodeError::Io {
-            doing: "storing the release",
-            source,
-        };
+        let failed = NodeError::io("storing the release");
         let fetched = vendor
             .fetch_newest_release("", channel, None)
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;

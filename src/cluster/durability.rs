@@ -16,11 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::durability::checker::DurabilityChecker;
 use ringfort_base::id::NodeId;
-use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::durability::{
     ClaimedReach, DurablePositions, Gap, JournalCheck, Reach, Remembered, VoteGuard,
@@ -32,12 +30,14 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir::unless_disk_is_full;
 use ringfort_store::identity::Identity;
 use ringfort_store::memory::{DurabilityState, JournalState};
 use ringfort_store::partition::open::DiskStore;
+use std::time::Instant;
+use tokio::sync::Notify;
 
 mod checker;
 
@@ -92,11 +92,10 @@ fn reach(own: JournalState, opened: u64, group: u64) -> Reach {
 pub struct Durability {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    stopping: Stopping,
     store: Arc<DiskStore>,
     opened: Mutex<Opened>,
     doubts: Mutex<Doubts>,
-    wakeup: watch::Sender<()>,
+    wakeup: Notify,
     /// The refill's progress at the last check: merged and total partitions.
     refill_progress: Mutex<(usize, usize)>,
     /// The layout version under which this refill has dropped the keys that the node does not own.
@@ -145,14 +144,13 @@ impl Durability {
         Ok(Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             opened: Mutex::new(opened),
             doubts: Mutex::new(Doubts {
                 data: checks_data.then(|| doubt(data, opened.data)),
                 control: checks_control.then(|| doubt(control, opened.control)),
             }),
-            wakeup: watch::Sender::new(()),
+            wakeup: Notify::new(),
             refill_progress: Mutex::default(),
             pruned_at: Mutex::default(),
         })
@@ -236,7 +234,7 @@ impl Durability {
         }
 
         drop(doubts);
-        self.wakeup.send_replace(());
+        self.wakeup.notify_one();
     }
 
     /// Whether this node must merge its partitions again.
@@ -318,38 +316,6 @@ impl Durability {
                 .any(|owner| view.state.gone.contains(owner))
     }
 
-    /// Resolves doubts, refills lost data and saves the peers' positions, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut wakeup = self.wakeup.subscribe();
-        let mut saved_at = time::mono();
-        let mut checker = DurabilityChecker::new(self.clone());
-
-        loop {
-            let checked = checker.check().await;
-            if let Err(error) = &checked {
-                tracing::warn!(%error, "how this node stands could not be noted; it is tried again");
-            }
-
-            if saved_at.elapsed() + DURABILITY_TICK >= SAVE_POSITIONS_EVERY {
-                saved_at = time::mono();
-                self.save_peer_positions().await;
-            }
-
-            let pause = if checker.is_at_rest() {
-                SAVE_POSITIONS_EVERY
-            } else {
-                DURABILITY_TICK
-            };
-            tokio::select! {
-                () = tick::next(pause) => {}
-                _never_closed = wakeup.changed() => {}
-                () = self.stopping.begun() => break,
-            }
-        }
-
-        self.save_peer_positions().await;
-    }
-
     async fn save_peer_positions(self: &Arc<Self>) {
         let state = self.control.state();
         if let Err(error) = self
@@ -357,6 +323,7 @@ impl Durability {
             .await
         {
             tracing::warn!(%error, "what is remembered of the others could not be noted");
+            worker::record_error(&error);
         }
     }
 
@@ -370,7 +337,7 @@ impl Durability {
             .await
         {
             Err(NodeError::Io { doing, source }) => {
-                unless_disk_is_full(Err(source)).map_err(|source| NodeError::Io { doing, source })
+                unless_disk_is_full(Err(source)).map_err(NodeError::io(doing))
             }
             recorded => recorded,
         }
@@ -383,10 +350,7 @@ impl Durability {
         let this = self.clone();
         worker::block("noting what is remembered", move || {
             let changed = this.cluster.memory.change(change);
-            changed.map_err(|source| NodeError::Io {
-                doing: "noting what is remembered of the journals",
-                source,
-            })
+            changed.map_err(NodeError::io("noting what is remembered of the journals"))
         })
         .await
     }
@@ -401,4 +365,37 @@ fn doubt_with_gap(gap: Gap, from: NodeId, reach: Reach) -> JournalCheck {
     let mut doubt = JournalCheck::new(reach, 0);
     doubt.record_report(from, Some(&Reach { group, ..reach }));
     doubt
+}
+
+/// Resolves doubts, refills lost data and saves the peers' positions.
+impl Worker<Option<(DurabilityChecker, Instant)>> for Durability {
+    const NAME: &str = "durability";
+
+    async fn work(self: &Arc<Self>, progress: &mut Option<(DurabilityChecker, Instant)>) -> Wake {
+        let (checker, saved_at) =
+            progress.get_or_insert_with(|| (DurabilityChecker::new(self.clone()), time::mono()));
+        if let Err(error) = checker.check().await {
+            tracing::warn!(%error, "saving this node's standing failed and will be retried");
+            worker::record_error(&error);
+        }
+
+        if saved_at.elapsed() + DURABILITY_TICK >= SAVE_POSITIONS_EVERY {
+            *saved_at = time::mono();
+            self.save_peer_positions().await;
+        }
+
+        if checker.is_at_rest() {
+            Wake::Tick(SAVE_POSITIONS_EVERY)
+        } else {
+            Wake::Tick(DURABILITY_TICK)
+        }
+    }
+
+    async fn signal(&self, _: &mut Option<(DurabilityChecker, Instant)>) {
+        self.wakeup.notified().await;
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut Option<(DurabilityChecker, Instant)>) {
+        self.save_peer_positions().await;
+    }
 }

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use tokio::task::JoinHandle;
 
@@ -35,15 +34,16 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
 mod anew;
-mod gaps;
+pub mod gaps;
 pub mod give;
 pub(crate) mod hinted;
 pub(crate) mod pull;
-mod removal;
+pub mod removal;
 
 /// How often partitions, reports and hints are checked while the control state does not change.
 const RING_TICK: Duration = Duration::from_millis(250);
@@ -110,7 +110,8 @@ impl PullRate {
 }
 
 /// The state of the handoff task between its ticks.
-struct HandoffDriver {
+#[derive(Default)]
+pub struct HandoffDriver {
     pulls: BTreeMap<PartitionId, PullTask>,
     /// Partitions that this node is known to have held. For a new list it pulls only the
     /// differences, even if that list became current before this node reported.
@@ -261,51 +262,14 @@ impl Handoff {
         });
         let _retried_at_next_tick = saved.await;
     }
-
-    /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut index_changes = self.control.watch_index();
-        let mut driver = HandoffDriver::new();
-
-        loop {
-            self.save_hints().await;
-            driver.tick(&self).await;
-            if self.store.is_actor_blocked()
-                && let Err(error) = self.store.renew().await
-            {
-                tracing::debug!(%error, "what minted something that the disk refused cannot be renewed yet");
-            }
-
-            tokio::select! {
-                _never_closed = index_changes.changed() => {}
-                () = tick::next(RING_TICK) => {}
-                () = self.stopping.begun() => return,
-            }
-        }
-    }
 }
 
 impl HandoffDriver {
-    fn new() -> Self {
-        Self {
-            pulls: BTreeMap::new(),
-            held: BTreeSet::new(),
-            nothing_to_pull: None,
-            limiter: Arc::new(PullLimiter::new()),
-            pruning: None,
-            hint_deliveries: BTreeMap::new(),
-            report: None,
-            reported_at: None,
-            dropped_at: None,
-            dropping: None,
-            renewed_for: Arc::default(),
-        }
-    }
-
     async fn tick(&mut self, handoff: &Arc<Handoff>) {
         let view = handoff.control.view();
         if let Err(error) = record_adopted_layout(handoff, &view).await {
             tracing::warn!(%error, "this node's part in the ring could not be noted; nothing is said of it");
+            worker::record_error(&error);
             return;
         }
 
@@ -637,6 +601,22 @@ fn may_drop_key(view: &View, me: NodeId, key: &IndexKey) -> bool {
             .layout
             .may_forget(me, key.partition(), bucket.numbers)
     })
+}
+
+impl Worker<HandoffDriver> for Handoff {
+    const NAME: &str = "ring";
+
+    async fn work(self: &Arc<Self>, driver: &mut HandoffDriver) -> Wake {
+        self.save_hints().await;
+        driver.tick(self).await;
+        if self.store.is_actor_blocked()
+            && let Err(error) = self.store.renew().await
+        {
+            tracing::debug!(%error, "the actor of a write that the disk refused cannot be renewed yet");
+            worker::record_error(&error);
+        }
+        Wake::ControlChangeOrTick(RING_TICK)
+    }
 }
 
 #[cfg(test)]

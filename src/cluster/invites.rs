@@ -73,10 +73,9 @@ impl<'g> Invites<'g> {
 
     /// Removes an invite by its number. Refuses if a machine has joined with it.
     pub async fn remove(&self, caller: &Caller, number: &str) -> Result<(), NodeError> {
-        let id = number.parse().map_err(|_invalid| NodeError::NotFound {
-            what: "invite",
-            name: number.to_owned(),
-        })?;
+        let id = number
+            .parse()
+            .map_err(|_invalid| NodeError::not_found("invite", number))?;
 
         self.group.catch_up().await?;
         if let Some(used) = self

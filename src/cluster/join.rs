@@ -377,10 +377,7 @@ impl Joins {
             )));
         }
 
-        let no_entropy = |source| NodeError::Io {
-            doing: "asking for randomness",
-            source,
-        };
+        let no_entropy = NodeError::io("asking for randomness");
         let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
         let made_ms = WallTime::now().as_millis();
         let expires_ms = made_ms.saturating_add(time::millis(ttl));

@@ -466,10 +466,7 @@ impl Ring {
 
     fn member_change(&self, node: NodeId) -> Result<MemberChange, NodeError> {
         let state = self.control.state();
-        let not_found = || NodeError::NotFound {
-            what: "node",
-            name: node.to_string(),
-        };
+        let not_found = || NodeError::not_found("node", node);
         let member = state.members.get(&node).ok_or_else(not_found)?;
 
         Ok(MemberChange {

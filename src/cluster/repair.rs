@@ -37,6 +37,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
@@ -47,7 +48,7 @@ mod lost_keys;
 pub mod nodes;
 pub mod rebuild;
 pub mod scrub;
-mod tombstones;
+pub mod tombstones;
 pub mod view;
 
 /// The scrub checks a partition that has differed for this long, because a difference that outlasts
@@ -191,33 +192,10 @@ impl Repair {
             .map(with_time)
             .collect();
     }
-
-    /// Compares partitions with their other owners until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut rounds = RepairRounds {
-            comparisons: Vec::new(),
-            scrubbed: BTreeSet::new(),
-            permits: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
-        };
-
-        loop {
-            let next_round = SteadyTime::now() + ROOTS_EVERY;
-            self.next_round_ms
-                .store(next_round.as_millis(), Ordering::Relaxed);
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                () = tokio::time::sleep(ROOTS_EVERY) => {}
-            }
-
-            if self.cluster.is_serving() && self.store.overlay_bytes() < REPAIR_OVERLAY_BYTES {
-                rounds.round(&self).await;
-            }
-        }
-    }
 }
 
 /// The state of the comparison task between its rounds.
-struct RepairRounds {
+pub struct RepairRounds {
     comparisons: Vec<JoinHandle<()>>,
     permits: Arc<Semaphore>,
     /// The differing partitions that were handed to the scrub.
@@ -394,4 +372,30 @@ fn record_comparison(
         %partition, node = %other, keys = ended.differing, brought = ended.brought, sent = ended.sent,
         "this partition was not the same on both nodes; it is repaired"
     );
+}
+
+/// Compares partitions with their other owners.
+impl Worker<Option<RepairRounds>> for Repair {
+    const NAME: &str = "repair";
+
+    async fn work(self: &Arc<Self>, rounds: &mut Option<RepairRounds>) -> Wake {
+        match rounds {
+            // The first comparison waits for one interval.
+            None => {
+                *rounds = Some(RepairRounds {
+                    comparisons: Vec::new(),
+                    scrubbed: BTreeSet::new(),
+                    permits: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
+                })
+            }
+            Some(_) if !self.cluster.is_serving() => {}
+            Some(_) if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES => {}
+            Some(rounds) => rounds.round(self).await,
+        }
+
+        let next_round = SteadyTime::now() + ROOTS_EVERY;
+        self.next_round_ms
+            .store(next_round.as_millis(), Ordering::Relaxed);
+        Wake::After(ROOTS_EVERY)
+    }
 }

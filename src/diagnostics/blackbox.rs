@@ -37,8 +37,8 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom, Reader};
 use ringfort_store::log_file::{Bounds, Writer};
@@ -109,7 +109,6 @@ struct LineBatch {
 
 /// Sends this node's logs to other nodes, and keeps theirs.
 pub struct BlackBox {
-    closing: Stopping,
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
@@ -125,7 +124,6 @@ pub struct BlackBox {
 impl BlackBox {
     pub fn new(runtime: &Runtime) -> Self {
         Self {
-            closing: runtime.closing.clone(),
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
@@ -135,53 +133,6 @@ impl BlackBox {
             open_copies: Arc::default(),
             appended: watch::Sender::default(),
             logs: OnceLock::default(),
-        }
-    }
-
-    /// Sends new lines of this node's logs to its watchers until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let Some(logs) = self.logs().cloned() else {
-            return;
-        };
-
-        let mut written = logs.written();
-        let mut control_changed = self.control.watch_index();
-        let mut appended = self.appended.subscribe();
-        let mut progress_by_copy: BTreeMap<(NodeId, &'static str), SendProgress> = BTreeMap::new();
-        loop {
-            written.mark_unchanged();
-            control_changed.mark_unchanged();
-            appended.mark_unchanged();
-
-            let watchers = watchers(self.cluster.who.node, &self.control.state());
-            progress_by_copy.retain(|(node, _), _| watchers.contains(node));
-
-            let mut all_sent = true;
-            for watcher in &watchers {
-                if spare::skips_blackbox() {
-                    continue;
-                }
-                for log in LOGS {
-                    let progress = progress_by_copy.entry((*watcher, log)).or_default();
-                    all_sent &= self.send_batch(*watcher, log, progress).await;
-                }
-            }
-
-            let wait_for_lines = async {
-                if all_sent && !spare::skips_blackbox() {
-                    tokio::select! {
-                        _changed = written.changed() => {}
-                        _changed = control_changed.changed() => {}
-                        _changed = appended.changed() => {}
-                    }
-                }
-                // Pause, so that the lines of a burst go out in one batch.
-                tokio::time::sleep(SEND_INTERVAL).await;
-            };
-            tokio::select! {
-                () = self.closing.begun() => return,
-                () = wait_for_lines => {}
-            }
         }
     }
 
@@ -237,17 +188,12 @@ impl BlackBox {
             last_stamp = end;
         }
 
-        let read = worker::block(READING_LOGS, move || {
+        let read = worker::block_io(READING_LOGS, move || {
             let position = match position {
                 Some(position) => Ok(position),
                 None => resume_position(&reader, last_stamp),
             };
-            position
-                .and_then(|position| read_batch(&reader, position))
-                .map_err(|source| NodeError::Io {
-                    doing: READING_LOGS,
-                    source,
-                })
+            position.and_then(|position| read_batch(&reader, position))
         });
         let LineBatch { lines, next, ended } = read.await.ok()?;
 
@@ -364,10 +310,7 @@ impl BlackBox {
         let result = worker::block("keeping lines of another node", move || {
             let mut boxes = boxes.lock();
             if let std::collections::btree_map::Entry::Vacant(vacant) = boxes.entry((node, log)) {
-                let opened = open_copy(&dir, log).map_err(|source| NodeError::Io {
-                    doing: "opening a black box",
-                    source,
-                })?;
+                let opened = open_copy(&dir, log).map_err(NodeError::io("opening a black box"))?;
                 vacant.insert(opened);
                 // Remove the oldest box if there are too many.
                 if let Some(removed) = evict_oldest_box(&peers, node) {
@@ -541,6 +484,64 @@ fn choose_watchers(me: NodeId, zone: &str, others: &[(NodeId, &str)]) -> Vec<Nod
         .map(|(node, _)| node)
         .take(WATCHERS)
         .collect()
+}
+
+pub struct Sending {
+    written: watch::Receiver<u64>,
+    appended: watch::Receiver<u64>,
+    control_changes: watch::Receiver<u64>,
+    by_copy: BTreeMap<(NodeId, &'static str), SendProgress>,
+    is_all_sent: bool,
+}
+
+/// Sends new lines of this node's logs to its watchers.
+impl Worker<Option<Sending>> for BlackBox {
+    const NAME: &str = "black box";
+    const STOP: Stop = Stop::AtClose;
+
+    async fn work(self: &Arc<Self>, sending: &mut Option<Sending>) -> Wake {
+        let Some(logs) = self.logs() else {
+            return Wake::Never;
+        };
+        let sending = sending.get_or_insert_with(|| Sending {
+            written: logs.written(),
+            appended: self.appended.subscribe(),
+            control_changes: self.control.watch_index(),
+            by_copy: BTreeMap::new(),
+            is_all_sent: false,
+        });
+        sending.written.mark_unchanged();
+        sending.appended.mark_unchanged();
+        sending.control_changes.mark_unchanged();
+
+        let watchers = watchers(self.cluster.who.node, &self.control.state());
+        sending
+            .by_copy
+            .retain(|(node, _), _| watchers.contains(node));
+
+        sending.is_all_sent = !spare::skips_blackbox();
+        if sending.is_all_sent {
+            for watcher in watchers {
+                for log in LOGS {
+                    let progress = sending.by_copy.entry((watcher, log)).or_default();
+                    sending.is_all_sent &= self.send_batch(watcher, log, progress).await;
+                }
+            }
+        }
+        Wake::Signal
+    }
+
+    async fn signal(&self, sending: &mut Option<Sending>) {
+        if let Some(sending) = sending.as_mut().filter(|it| it.is_all_sent) {
+            tokio::select! {
+                _changed = sending.written.changed() => {}
+                _changed = sending.appended.changed() => {}
+                _changed = sending.control_changes.changed() => {}
+            }
+        }
+        // Pause, so that the lines of a burst go out in one batch.
+        tokio::time::sleep(SEND_INTERVAL).await;
+    }
 }
 
 #[cfg(test)]

@@ -286,10 +286,7 @@ impl Bundles {
     }
 
     pub fn get(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::NotFound {
-            what: "bundle",
-            name: id.to_owned(),
-        };
+        let missing = || NodeError::not_found("bundle", id);
         self.list()
             .into_iter()
             .find(|bundle| bundle.view.id == id)

@@ -172,12 +172,7 @@ impl CrashReports {
 
         let data = self.disk.dir().to_owned();
         let to_write = list.clone();
-        let writing = worker::block("noting peers", move || {
-            to_write.write(&data).map_err(|source| NodeError::Io {
-                doing: "noting peers",
-                source,
-            })
-        });
+        let writing = worker::block_io("noting peers", move || to_write.write(&data));
 
         match writing.await {
             Ok(()) => *written = Some(list),
@@ -276,14 +271,10 @@ impl CrashReports {
         self.announce_crash(report);
 
         let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
-        let saving = worker::block("keeping a crash report", move || {
+        let saving = worker::block_io("keeping a crash report", move || {
             crashes
                 .keep(&report)
                 .and_then(|()| crashes.to_deliver(&report.id))
-                .map_err(|source| NodeError::Io {
-                    doing: "keeping a crash report",
-                    source,
-                })
         });
         if let Err(error) = saving.await {
             tracing::error!(%error, "a crash report could not be kept");
@@ -311,12 +302,7 @@ impl CrashReports {
         let copies_needed = CRASH_COPIES.min(blackbox_peers.len());
         let crashes = self.crash_files();
         let report_id = id.clone();
-        let report = worker::block("reading a crash report", move || {
-            crashes.read(&report_id).map_err(|source| NodeError::Io {
-                doing: "reading a crash report",
-                source,
-            })
-        });
+        let report = worker::block_io("reading a crash report", move || crashes.read(&report_id));
 
         let mut copies = 0;
         match report.await {
@@ -402,10 +388,7 @@ impl CrashReports {
         let crashes = self.crash_files();
         let saving = worker::block("keeping a crash report", move || {
             let _guard = STORE_LOCK.lock();
-            let io = |source| NodeError::Io {
-                doing: "keeping a crash report",
-                source,
-            };
+            let io = NodeError::io("keeping a crash report");
             let is_new = crashes.read(&report.id).map_err(io)?.is_none();
             crashes.keep(&report).map_err(io)?;
             Ok(is_new.then_some(report))
@@ -482,16 +465,12 @@ impl CrashReports {
         };
 
         let crashes = self.crash_files();
-        let found = worker::block("looking through crash reports", move || {
+        let found = worker::block_io("looking through crash reports", move || {
             let _permit = permit;
-            let found = crashes.find(
+            crashes.find(
                 &|report| filter.matches(report),
                 Some(time::mono() + CRASH_SEARCH_BUDGET),
-            );
-            found.map_err(|source| NodeError::Io {
-                doing: "looking through crash reports",
-                source,
-            })
+            )
         });
         let Ok(found) = found.await else {
             return DiagnosisResponse::Nothing;
@@ -514,12 +493,7 @@ impl CrashReports {
         };
 
         let crashes = self.crash_files();
-        let read = worker::block("reading a crash report", move || {
-            crashes.read(&id).map_err(|source| NodeError::Io {
-                doing: "reading a crash report",
-                source,
-            })
-        });
+        let read = worker::block_io("reading a crash report", move || crashes.read(&id));
         DiagnosisResponse::Crash(
             read.await
                 .ok()
@@ -532,12 +506,7 @@ impl CrashReports {
 pub async fn list(data: &Path) -> Result<Listing, NodeError> {
     let crashes = Crashes::of(data);
     let doing = "listing crash reports";
-    worker::block(doing, move || {
-        crashes
-            .list()
-            .map_err(|source| NodeError::Io { doing, source })
-    })
-    .await
+    worker::block_io(doing, move || crashes.list()).await
 }
 
 #[cfg(test)]

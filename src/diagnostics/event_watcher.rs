@@ -10,7 +10,6 @@ use crate::alarms::Alarms;
 use crate::timeline::Timeline;
 use ringfort_base::flight;
 use ringfort_base::id::NodeId;
-use ringfort_base::tick::Ticks;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
@@ -33,7 +32,9 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::drain_of;
 use ringfort_runtime::control::Control;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::peer_status::PeerStatuses;
+use ringfort_runtime::worker::{Wake, Worker};
+use tokio::sync::watch;
 
 /// How often a node polls for changes that nothing signals, such as its own alarms.
 const EVENTS_TICK: Duration = Duration::from_secs(1);
@@ -45,7 +46,6 @@ const LAST_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct EventWatcher {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    stopping: Stopping,
     durability: Arc<Durability>,
     handoff: Arc<Handoff>,
     repair: Arc<Repair>,
@@ -65,91 +65,11 @@ impl EventWatcher {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            stopping: runtime.stopping.clone(),
             durability,
             handoff,
             repair,
             timeline,
             alarms,
-        }
-    }
-
-    /// Checks the cluster whenever something may have changed, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        let mut peer_status_changes = self.cluster.peer_status_changes();
-        let mut tick = Ticks::every(EVENTS_TICK);
-
-        // Start without alarms, so that the first check reports those that already exist.
-        let mut before = ClusterSnapshot {
-            alarms: BTreeMap::new(),
-            recovering: None,
-            ..self.snapshot()
-        };
-        record_members(&before);
-
-        let mut presence = Presence::default();
-        log_members(&mut presence, &before);
-        let mut repairs = Repairs::default();
-        let mut state = self.control.state();
-        let mut last_audit_seq = self.control.state().audit_chain(Chain::All).head().seq;
-        self.record_start().await;
-
-        loop {
-            tokio::select! {
-                () = self.stopping.begun() => {
-                    let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
-                    let text = format!("machine `{name}` stops, as it was told");
-                    let mut events = Vec::from_iter(repairs.end().map(|it| Event::repaired(node, name, it)));
-                    events.push(Event::of_node(Kind::NodeStopped, node, text));
-                    return self.timeline.record_events(events);
-                }
-                Ok(()) = control_changes.changed() => {}
-                Ok(()) = peer_status_changes.changed() => {}
-                _late = tick.tick() => {}
-            }
-
-            let mut after = self.snapshot();
-            after.leader = after.leader.or(before.leader);
-            // The members do not respond to a node that has left, although they are up.
-            if self.control.check_membership().is_err() {
-                after.members.clone_from(&before.members);
-            }
-            if before.members != after.members {
-                record_members(&after);
-            }
-            log_members(&mut presence, &after);
-
-            // A node that joins replays the cluster's past, which must not be dated to now.
-            if !before.members.contains_key(&self.cluster.who.node) {
-                state = self.control.state();
-                last_audit_seq = state.audit_chain(Chain::All).head().seq;
-                before = ClusterSnapshot {
-                    alarms: before.alarms,
-                    recovering: before.recovering,
-                    ..after
-                };
-                continue;
-            }
-
-            let mut events = self.commands_after(&mut last_audit_seq);
-            events.extend(event::between(&before, &after));
-
-            let earlier = std::mem::replace(&mut state, self.control.state());
-            events.extend(event::data::between(&earlier, &state));
-
-            let repaired_count = self.repair.counts.brought.load(Ordering::Relaxed);
-            let repaired = repairs.observe(repaired_count, SteadyTime::now().as_millis());
-            if let Some(repaired) = repaired {
-                events.push(Event::repaired(
-                    self.cluster.who.node,
-                    &self.cluster.who.name,
-                    repaired,
-                ));
-            }
-
-            self.timeline.record_events(events);
-            before = after;
         }
     }
 
@@ -296,5 +216,112 @@ fn layout_snapshot(state: &State) -> LayoutSnapshot {
         settled,
         both,
         read_next,
+    }
+}
+
+/// What the previous check found.
+pub struct Observed {
+    before: ClusterSnapshot,
+    presence: Presence,
+    repairs: Repairs,
+    state: Arc<State>,
+    last_audit_seq: u64,
+    peer_status_changes: watch::Receiver<Arc<PeerStatuses>>,
+}
+
+/// Checks the cluster whenever something may have changed.
+impl Worker<Option<Observed>> for EventWatcher {
+    const NAME: &str = "events";
+
+    async fn work(self: &Arc<Self>, observed: &mut Option<Observed>) -> Wake {
+        let Some(Observed {
+            before,
+            presence,
+            repairs,
+            state,
+            last_audit_seq,
+            ..
+        }) = observed
+        else {
+            // Start without alarms, so that the first check reports those that already exist.
+            let before = ClusterSnapshot {
+                alarms: BTreeMap::new(),
+                recovering: None,
+                ..self.snapshot()
+            };
+            record_members(&before);
+            let mut presence = Presence::default();
+            log_members(&mut presence, &before);
+
+            let state = self.control.state();
+            *observed = Some(Observed {
+                before,
+                presence,
+                repairs: Repairs::default(),
+                last_audit_seq: state.audit_chain(Chain::All).head().seq,
+                state,
+                peer_status_changes: self.cluster.peer_status_changes(),
+            });
+            self.record_start().await;
+            return Wake::Now;
+        };
+
+        let mut after = self.snapshot();
+        after.leader = after.leader.or(before.leader);
+        // The members do not respond to a node that has left, although they are up.
+        if self.control.check_membership().is_err() {
+            after.members.clone_from(&before.members);
+        }
+        if before.members != after.members {
+            record_members(&after);
+        }
+        log_members(presence, &after);
+
+        // A node that joins replays the cluster's past, which must not be dated to now.
+        if !before.members.contains_key(&self.cluster.who.node) {
+            *state = self.control.state();
+            *last_audit_seq = state.audit_chain(Chain::All).head().seq;
+            *before = ClusterSnapshot {
+                alarms: std::mem::take(&mut before.alarms),
+                recovering: before.recovering.take(),
+                ..after
+            };
+            return Wake::ControlChangeOrTick(EVENTS_TICK);
+        }
+
+        let mut events = self.commands_after(last_audit_seq);
+        events.extend(event::between(before, &after));
+
+        let earlier = std::mem::replace(state, self.control.state());
+        events.extend(event::data::between(&earlier, state));
+
+        let repaired_count = self.repair.counts.brought.load(Ordering::Relaxed);
+        let repaired = repairs.observe(repaired_count, SteadyTime::now().as_millis());
+        if let Some(repaired) = repaired {
+            events.push(Event::repaired(
+                self.cluster.who.node,
+                &self.cluster.who.name,
+                repaired,
+            ));
+        }
+
+        self.timeline.record_events(events);
+        *before = after;
+        Wake::ControlChangeOrTick(EVENTS_TICK)
+    }
+
+    async fn signal(&self, observed: &mut Option<Observed>) {
+        if let Some(observed) = observed {
+            let _never_closed = observed.peer_status_changes.changed().await;
+        }
+    }
+
+    async fn finish(self: &Arc<Self>, observed: &mut Option<Observed>) {
+        let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+        let repaired = observed.as_mut().and_then(|it| it.repairs.end());
+        let mut events = Vec::from_iter(repaired.map(|it| Event::repaired(node, name, it)));
+        let text = format!("machine `{name}` stops, as it was told");
+        events.push(Event::of_node(Kind::NodeStopped, node, text));
+        self.timeline.record_events(events);
     }
 }

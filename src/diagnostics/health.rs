@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringfort_base::tick::Ticks;
 use ringfort_base::time::SteadyTime;
 
 use ringfort_base::exit::Exit;
@@ -18,6 +17,7 @@ use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::index::directory;
 use ringfort_store::partition::open::DiskStore;
@@ -39,7 +39,7 @@ const DISK_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// Notices when a burst of requests is over.
 #[derive(Default)]
-struct IdleDetector {
+pub struct IdleDetector {
     last_requests_total: u64,
     /// The number of checks since the node was last busy.
     idle_checks: u64,
@@ -129,29 +129,6 @@ impl DiskMonitor {
         }
     }
 
-    /// Runs as long as the process does. It ends the process if the index is stuck or broken.
-    pub async fn run(self: Arc<Self>) {
-        let mut ticks = Ticks::every(DISK_CHECK_EVERY);
-        let mut idle = IdleDetector::default();
-        loop {
-            ticks.tick().await;
-            if idle.is_due(self.telemetry.requests_total()) {
-                let _best_effort = worker::block("giving memory back", || {
-                    allocator::give_back();
-                    Ok(())
-                })
-                .await;
-            }
-
-            if let Err(error) = self.check_disk() {
-                tracing::error!(%error, "free space cannot be seen");
-            }
-            self.publish_fitness();
-            self.check_files().await;
-            self.check_index();
-        }
-    }
-
     /// Marks this node as impaired while its disk is stalled or refuses writes.
     fn publish_fitness(&self) {
         /// A write that takes longer has stalled.
@@ -230,4 +207,29 @@ fn exit_for_check(index: &Path, reason: &str) {
     // The crash report gives the reason. `last_words` would only delay the restart that clients
     // wait for.
     exit::die(Exit::TryAgain);
+}
+
+/// Checks the disk. It ends the process if the index is stuck or broken.
+impl Worker<IdleDetector> for DiskMonitor {
+    const NAME: &str = "health";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, idle: &mut IdleDetector) -> Wake {
+        if idle.is_due(self.telemetry.requests_total()) {
+            let _best_effort = worker::block("giving memory back", || {
+                allocator::give_back();
+                Ok(())
+            })
+            .await;
+        }
+
+        if let Err(error) = self.check_disk() {
+            tracing::error!(%error, "free space cannot be measured");
+            worker::record_error(&error);
+        }
+        self.publish_fitness();
+        self.check_files().await;
+        self.check_index();
+        Wake::Tick(DISK_CHECK_EVERY)
+    }
 }

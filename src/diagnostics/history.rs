@@ -88,7 +88,7 @@ impl<T: Stored> HistoryFile<T> {
             let next = self.path.with_extension("next");
             fs::write(&next, bytes)
                 .and_then(|()| fs::rename(next, &self.path))
-                .map_err(|source| NodeError::Io { doing, source })
+                .map_err(NodeError::io(doing))
         };
 
         if let Err(error) = worker::block(doing, write).await {

@@ -23,7 +23,7 @@ use crate::top_clients::{ClientCounter, ClientView};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::INSIDE_FRESH;
-use ringfort_base::tasks::TaskStats;
+use ringfort_base::tasks::{Kind, TaskStats, WorkerState};
 use ringfort_cluster::members::Membership;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::cluster::Cluster;
@@ -111,8 +111,15 @@ pub struct TaskView {
     pub name: String,
     /// What happens on a failure. `kept`: the task restarts. `vital`: the process ends. `once` and
     /// `blocking`: the task just ends.
-    #[schemars(transform = schema::one_of(&["kept", "vital", "once", "blocking"]))]
-    pub kind: String,
+    pub kind: Kind,
+    /// The state of a background worker. It is null for other tasks.
+    #[serde(default)]
+    pub state: Option<WorkerState>,
+    /// The last error that the task has handled, and its time.
+    #[serde(default)]
+    pub last_error: Option<String>,
+    #[serde(default)]
+    pub last_error_at: Option<String>,
     pub running: u64,
     pub begun: u64,
     pub failed: u64,
@@ -430,7 +437,10 @@ fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
     let failure = stats.failure.as_ref();
     TaskView {
         name: stats.name.to_owned(),
-        kind: stats.kind.name().to_owned(),
+        kind: stats.kind.clone(),
+        state: stats.state.clone(),
+        last_error: stats.error.as_ref().map(|error| error.why.clone()),
+        last_error_at: stats.error.as_ref().map(|error| error.at.rfc3339()),
         running: stats.running as u64,
         begun: stats.begun,
         failed: stats.failed,

@@ -341,12 +341,9 @@ impl LogSearch {
             return DiagnosisResponse::Refused("too many look at once".to_owned());
         };
 
-        let found = worker::block(SEARCH_TASK, move || {
+        let found = worker::block_io(SEARCH_TASK, move || {
             let _permit = permit;
-            find(&logs::reader(dir), &request).map_err(|source| NodeError::Io {
-                doing: SEARCH_TASK,
-                source,
-            })
+            find(&logs::reader(dir), &request)
         });
         match found.await {
             Ok(found) => DiagnosisResponse::Lines(Box::new(found)),

@@ -184,18 +184,12 @@ impl Rescue {
     }
 
     pub async fn crash(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::NotFound {
-            what: "crash report",
-            name: id.to_owned(),
-        };
+        let missing = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(missing)?;
 
         let read = self.run_on_disk("reading a crash report", move |location| {
             let read = Crashes::of(&location.data).read(&id);
-            read.map_err(|source| NodeError::Io {
-                doing: "reading a crash report",
-                source,
-            })
+            read.map_err(NodeError::io("reading a crash report"))
         });
         read.await?.ok_or_else(missing)
     }

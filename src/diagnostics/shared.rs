@@ -1,27 +1,75 @@
-//! Lists the state that nodes share. It combines the table in `observe::shared` with this node's
-//! current figures.
+//! Lists the state that nodes share. Each piece has a kind, a purpose and a size, and says what
+//! stops without it.
 
-use std::collections::BTreeMap;
+mod pieces;
+
 use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
+use crate::shared::pieces::{PIECES, Piece, Size};
 use crate::timeline::Timeline;
-use ringfort_base::sort;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::Finding;
-use ringfort_observe::shared;
-use ringfort_observe::shared::{Id, Kind, PIECES, PieceSize};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::Link;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::subsystem::Subsystems;
 use ringfort_store::partition::open::DiskStore;
+
+/// How a piece of state is kept consistent.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[schemars(rename = "SharedKind")]
+pub enum Kind {
+    /// The control group orders the changes, so the state is the same on every node.
+    Consensus,
+    /// A quorum of each key's owners agrees on the state.
+    Quorum,
+    /// The state is spread by gossip, so it may be briefly stale.
+    Gossip,
+    Local,
+}
+
+impl Kind {
+    /// All kinds, the most expensive first.
+    pub const ALL: [Self; 4] = [Self::Consensus, Self::Quorum, Self::Gossip, Self::Local];
+
+    pub fn meaning(self) -> &'static str {
+        match self {
+            Self::Consensus => {
+                "The control group orders every change. Each node reads its own copy."
+            }
+            Self::Quorum => {
+                "A request goes to all owners of a key, and succeeds once a quorum has responded."
+            }
+            Self::Gossip => {
+                "Nodes exchange observations, which may be late or lost. Ownership never depends on them."
+            }
+            Self::Local => "Only this node has it, and no other node waits for it.",
+        }
+    }
+
+    /// The cost of a change.
+    pub fn cost(self) -> &'static str {
+        match self {
+            Self::Consensus => {
+                "a round trip to most voters and a disk sync on each; the whole cluster does one after the other"
+            }
+            Self::Quorum => {
+                "a round trip to the key's owners and a disk sync on w of them; keys do not wait for each other"
+            }
+            Self::Gossip => "a few hundred bytes to every node, twice a second; no disk",
+            Self::Local => "nothing on the network",
+        }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Shared")]
@@ -65,7 +113,6 @@ pub struct SharedState {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     store: Arc<DiskStore>,
-    subsystems: Subsystems,
     repair: Arc<Repair>,
     timeline: Arc<Timeline>,
     alarms: Arc<Alarms>,
@@ -74,7 +121,6 @@ pub struct SharedState {
 impl SharedState {
     pub fn new(
         runtime: &Runtime,
-        subsystems: Subsystems,
         repair: Arc<Repair>,
         timeline: Arc<Timeline>,
         alarms: Arc<Alarms>,
@@ -84,7 +130,6 @@ impl SharedState {
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             store: runtime.store.clone(),
-            subsystems,
             repair,
             timeline,
             alarms,
@@ -93,37 +138,23 @@ impl SharedState {
 
     pub fn view(&self) -> SharedView {
         let state = self.control.state();
-        let mut pieces = PIECES.to_vec();
-        pieces.extend(
-            self.subsystems
-                .iter()
-                .filter_map(|subsystem| subsystem.shared_state()),
-        );
-        sort::by_key(&mut pieces, |piece| piece.kind);
-
-        let control_sizes: BTreeMap<Id, PieceSize> =
-            shared::piece_sizes(&state).into_iter().collect();
-        let piece_view = |piece: &shared::Piece| {
-            let (entries, bytes) = match control_sizes.get(&piece.id) {
-                Some(held) => (Some(held.entries), Some(held.bytes)),
-                None => self.local_size(piece.id),
+        let piece_view = |piece: &Piece| {
+            let (entries, bytes) = match piece.size {
+                Size::Stored(measure) => {
+                    let (entries, bytes) = measure(&state);
+                    (Some(entries as u64), Some(bytes as u64))
+                }
+                Size::Entries(count) => (Some(count(self) as u64), None),
+                Size::Bytes(measure) => (None, Some(measure(self))),
+                Size::Unknown => (None, None),
             };
-            let shared::Piece {
-                name,
-                kind,
-                what,
-                why,
-                stops,
-                goes_on,
-                ..
-            } = *piece;
             PieceView {
-                name: name.to_owned(),
-                kind,
-                what: what.to_owned(),
-                why: why.to_owned(),
-                stops: stops.to_owned(),
-                goes_on: goes_on.to_owned(),
+                name: piece.name.to_owned(),
+                kind: piece.kind,
+                what: piece.what.to_owned(),
+                why: piece.why.to_owned(),
+                stops: piece.stops.to_owned(),
+                goes_on: piece.goes_on.to_owned(),
                 entries,
                 bytes,
             }
@@ -133,57 +164,14 @@ impl SharedState {
             kind,
             meaning: kind.meaning().to_owned(),
             cost: kind.cost().to_owned(),
-            pieces: pieces.iter().filter(|piece| piece.kind == kind).count(),
+            pieces: PIECES.iter().filter(|piece| piece.kind == kind).count(),
             now: self.describe_kind(kind),
         };
 
         SharedView {
             node: self.cluster.who.node.0,
             kinds: Kind::ALL.map(kind_view).into(),
-            pieces: pieces.iter().map(piece_view).collect(),
-        }
-    }
-
-    /// Returns the entries and bytes that this node holds of a piece that is not control state.
-    fn local_size(&self, id: Id) -> (Option<u64>, Option<u64>) {
-        let entries = |count: usize| (Some(count as u64), None);
-        match id {
-            Id::Values => (None, Some(self.store.index_bytes())),
-            Id::Liveness => entries(self.cluster.peer_status().len()),
-            Id::News => entries(
-                self.cluster
-                    .peer_status()
-                    .values()
-                    .filter(|peer| peer.news.is_some())
-                    .count(),
-            ),
-            Id::Hints => entries(self.cluster.hints.loaded()),
-            Id::Marks => entries(self.cluster.marks.read(|marks| marks.synced.len())),
-            Id::JournalPositions => entries(self.cluster.memory.read(|known| known.others.len())),
-            Id::Surveys => entries(self.repair.surveyed()),
-            Id::Events => entries(self.timeline.events_after(None).events.len()),
-            Id::Configuration => entries(self.configuration.now().config.len()),
-            Id::Identity
-            | Id::Buckets
-            | Id::Tokens
-            | Id::Users
-            | Id::Sessions
-            | Id::Members
-            | Id::Layout
-            | Id::Plan
-            | Id::Settings
-            | Id::Invites
-            | Id::Audit
-            | Id::App
-            | Id::Tasks
-            | Id::Documents
-            | Id::Sources
-            | Id::Sinks
-            | Id::Fleets
-            | Id::Site
-            | Id::Certificates
-            | Id::History
-            | Id::SignIn => (None, None),
+            pieces: PIECES.iter().map(piece_view).collect(),
         }
     }
 

@@ -38,7 +38,6 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::typed_time::{FORMS_OR_AGO, Period};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::log_file::read::{Everything, PageQuery, ReadFrom};
 use ringfort_store::log_file::{Bounds, Writer};
@@ -291,11 +290,8 @@ impl Timeline {
             let has_stop = records.iter().any(is_stop);
 
             let dir = self.dir();
-            let written = worker::block("writing the timeline", move || {
-                append_records(log, &dir, &records).map_err(|source| NodeError::Io {
-                    doing: "writing the timeline",
-                    source,
-                })
+            let written = worker::block_io("writing the timeline", move || {
+                append_records(log, &dir, &records)
             });
             log = match written.await {
                 Ok(log) => {
@@ -304,6 +300,7 @@ impl Timeline {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot write the timeline");
+                    worker::record_error(&error);
                     None
                 }
             };
@@ -375,7 +372,7 @@ impl Timeline {
             }
         };
 
-        let read = worker::block("reading the timeline", move || {
+        let read = worker::block_io("reading the timeline", move || {
             let reader = logs::reader(dir);
             let copy_end = if of.is_some() {
                 let last_line = reader.tail(1).ok().and_then(|mut lines| lines.pop());
@@ -392,11 +389,7 @@ impl Timeline {
                 lines_max: TIMELINE_PAGE_MAX,
                 ..PageQuery::default()
             };
-            let page = reader.page(ReadFrom::Before(u64::MAX), &query, &Everything);
-            page.map_err(|source| NodeError::Io {
-                doing: "reading the timeline",
-                source,
-            })
+            reader.page(ReadFrom::Before(u64::MAX), &query, &Everything)
         });
         let read = read
             .await

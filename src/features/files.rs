@@ -2,10 +2,10 @@
 //! protocol. Each stored file has a row: a strongly consistent record of its versions and running
 //! uploads. This module reads and edits rows, and the submodules move the chunks.
 
-mod collector;
+pub mod collector;
 mod download;
 mod health;
-mod sweeper;
+pub mod sweeper;
 mod upload;
 
 use std::sync::Arc;
@@ -42,7 +42,6 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
 pub use download::Download;
@@ -59,7 +58,6 @@ pub struct Files {
     store: Arc<DiskStore>,
     disk: Arc<DataDisk>,
     permits: Arc<Permits>,
-    stopping: Stopping,
     keys: Keys,
     write_permits: Semaphore,
     read_limits: download::Limits,
@@ -205,7 +203,6 @@ impl Files {
             store: runtime.store.clone(),
             disk: runtime.disk.clone(),
             permits: runtime.permits.clone(),
-            stopping: runtime.stopping.clone(),
             keys,
             write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
             read_limits: download::Limits::new(),

@@ -23,7 +23,6 @@ use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_observe::shared;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::control::State;
@@ -249,18 +248,6 @@ impl Subsystem for Fleets {
             let devices = self.last_seen.count(None, DIAGNOSIS_TIMEOUT).await;
             json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>(), "devices": devices })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Fleets,
-            name: "fleets",
-            kind: shared::Kind::Consensus,
-            what: "The keys and rights of each fleet, and its blocked devices.",
-            why: "A block must hold on every machine.",
-            stops: "Changing fleets, and blocking devices.",
-            goes_on: "Devices get in as before.",
-        })
     }
 }
 

@@ -25,9 +25,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use ringfort_base::shared::Shared;
 use ringfort_kv::Keys;
 use ringfort_kv::list::here::has_moved;
 use ringfort_kv::list::{Bounds, Range};
+use ringfort_proto::control::schemas::Schemas;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -36,6 +38,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::PeerError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
 /// The number of keys on whose values a new index is tried.
@@ -105,21 +108,6 @@ impl Indexes {
             permits: runtime.permits.clone(),
             queries: AtomicU64::new(0),
             failed_queries: AtomicU64::new(0),
-        }
-    }
-
-    /// Keeps the store's list of indexes up to date.
-    pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        let mut registered = None;
-        loop {
-            control_changes.mark_unchanged();
-            let state = self.control.state();
-            if registered.as_ref() != Some(&state.sections.schemas) {
-                self.store.keep_indexes(state.indexes().collect());
-                registered = Some(state.sections.schemas.clone());
-            }
-            let _never_closed = control_changes.changed().await;
         }
     }
 
@@ -223,10 +211,7 @@ impl Indexes {
             .await?
             .into_iter()
             .find(|view| view.name == name);
-        found.ok_or_else(|| NodeError::NotFound {
-            what: "index",
-            name: name.to_owned(),
-        })
+        found.ok_or_else(|| NodeError::not_found("index", name))
     }
 
     /// The indexes of a bucket, with the progress of each machine.
@@ -438,5 +423,20 @@ impl Subsystem for Indexes {
                 [&self.queries, &self.failed_queries].map(|count| count.load(Ordering::Relaxed));
             json!({ "count": count, "building": building, "bytes": fields.bytes(), "queries": queries, "failed": failed })
         }))
+    }
+}
+
+/// Keeps the store's list of indexes up to date.
+impl Worker<Option<Shared<Schemas>>> for Indexes {
+    const NAME: &str = "indexes";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, registered: &mut Option<Shared<Schemas>>) -> Wake {
+        let state = self.control.state();
+        if registered.as_ref() != Some(&state.sections.schemas) {
+            self.store.keep_indexes(state.indexes().collect());
+            *registered = Some(state.sections.schemas.clone());
+        }
+        Wake::ControlChange
     }
 }

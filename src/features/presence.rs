@@ -33,6 +33,7 @@ use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::table::Table;
 use ringfort_proto::presence::{self, Intent, Row, TTL_MS_MAX, TTL_MS_MIN, Write};
 use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
 
 pub mod departures;
@@ -112,20 +113,6 @@ impl Presence {
             renewals: Default::default(),
             writes: Default::default(),
             failures: Default::default(),
-        }
-    }
-
-    /// Starts a sweeper for each bucket with presence, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        loop {
-            for bucket in self.control.view().state.buckets_with_presence() {
-                self.tracked(bucket);
-            }
-            tokio::select! {
-                _never_closed = control_changes.changed() => {}
-                () = self.stopping.begun() => return,
-            }
         }
     }
 
@@ -393,5 +380,17 @@ impl Subsystem for Presence {
                 &self.failures,
             ),
         ]
+    }
+}
+
+/// Starts a sweeper for each bucket with presence.
+impl Worker for Presence {
+    const NAME: &str = "presence";
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        for bucket in self.control.view().state.buckets_with_presence() {
+            self.tracked(bucket);
+        }
+        Wake::ControlChange
     }
 }

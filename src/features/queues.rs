@@ -56,6 +56,7 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::PutJobResponse;
@@ -348,12 +349,7 @@ impl Queues {
             return Err(NodeError::ClockDisputed);
         }
 
-        let random = || {
-            rng::u128().map_err(|source| NodeError::Io {
-                doing: "naming a job",
-                source,
-            })
-        };
+        let random = || rng::u128().map_err(NodeError::io("naming a job"));
         let key = match &options.group {
             Some(group) => group.clone(),
             None => format!(
@@ -500,43 +496,6 @@ impl Queues {
         }
     }
 
-    /// Handles due rows and counts jobs until the node stops. It is idle while no queue exists.
-    pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        loop {
-            let open = self.open_queues();
-            self.by_id
-                .lock()
-                .retain(|id, _| open.iter().any(|queue| queue.id == *id));
-            self.latest_counts
-                .lock()
-                .retain(|name, _| open.iter().any(|queue| queue.name == *name));
-            self.blocked_groups
-                .lock()
-                .retain(|name, _| open.iter().any(|queue| queue.name == *name));
-
-            let finders: Vec<_> = open
-                .iter()
-                .map(|queue| self.due.finder_for(queue.id))
-                .collect();
-            let searches = finders
-                .iter()
-                .map(|finder| finder.run(|key| Arc::clone(&self).advance_row(key.clone())));
-            let queues_unchanged = || {
-                self.open_queues()
-                    .iter()
-                    .map(|it| it.id)
-                    .eq(open.iter().map(|it| it.id))
-            };
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
-                _ = join_all(searches), if !open.is_empty() => {}
-                () = Box::pin(self.keep_counting(&open)), if !open.is_empty() => {}
-            }
-        }
-    }
-
     async fn request_from(
         self: &Arc<Self>,
         node: NodeId,
@@ -605,5 +564,49 @@ impl Queues {
         response
             .inspect_err(|error| tracing::debug!(%error, "a queue cannot be read here"))
             .unwrap_or(QueueResponse::NotNow)
+    }
+}
+
+/// Handles due rows and counts jobs. A round lasts until the set of queues changes.
+impl Worker for Queues {
+    const NAME: &str = "queues";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let mut control_changes = self.control.watch_index();
+        let open = self.open_queues();
+        self.by_id
+            .lock()
+            .retain(|id, _| open.iter().any(|queue| queue.id == *id));
+        self.latest_counts
+            .lock()
+            .retain(|name, _| open.iter().any(|queue| queue.name == *name));
+        self.blocked_groups
+            .lock()
+            .retain(|name, _| open.iter().any(|queue| queue.name == *name));
+
+        if open.is_empty() {
+            return Wake::ControlChange;
+        }
+
+        let finders: Vec<_> = open
+            .iter()
+            .map(|queue| self.due.finder_for(queue.id))
+            .collect();
+        let searches = finders
+            .iter()
+            .map(|finder| finder.run(|key| Arc::clone(self).advance_row(key.clone())));
+        let queues_unchanged = || {
+            self.open_queues()
+                .iter()
+                .map(|it| it.id)
+                .eq(open.iter().map(|it| it.id))
+        };
+        tokio::select! {
+            () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
+            _ = join_all(searches) => {}
+            () = Box::pin(self.keep_counting(&open)) => {}
+        }
+        Wake::Now
     }
 }

@@ -192,10 +192,7 @@ impl SinkService {
             if document.secret.is_none()
                 && existing.is_none_or(|existing| existing.secret.is_none())
             {
-                let key = rng::array::<32>().map_err(|source| NodeError::Io {
-                    doing: "making a secret",
-                    source,
-                })?;
+                let key = rng::array::<32>().map_err(NodeError::io("making a secret"))?;
                 new_secret = Some(sink::secret_of(&key));
             }
         }

@@ -17,10 +17,7 @@ impl TaskAction {
             "run" => Ok(Self::Run),
             "pause" => Ok(Self::Pause),
             "resume" => Ok(Self::Resume),
-            _ => Err(NodeError::NotFound {
-                what: "action",
-                name: segment.to_owned(),
-            }),
+            _ => Err(NodeError::not_found("action", segment)),
         }
     }
 }

@@ -58,10 +58,8 @@ impl Topics {
                 } else {
                     ms + AHEAD_MS
                 };
-                appended::write(&dir, next_ms).map_err(|source| NodeError::Io {
-                    doing: "writing the file `appended`",
-                    source,
-                })?;
+                appended::write(&dir, next_ms)
+                    .map_err(NodeError::io("writing the file `appended`"))?;
                 *until_ms = next_ms;
                 Ok(())
             };

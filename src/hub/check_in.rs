@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::ledger::Route;
 use crate::{Hub, automatic, ledger};
-use ringfort_base::{release, tick, time};
+use ringfort_base::{release, time};
 use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
 use ringfort_diagnostics::verdict;
 use ringfort_proto::alarm_code::Code;
@@ -23,6 +23,7 @@ use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::vendor::error::VendorError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Wake, Worker};
 
 const TICK: Duration = Duration::from_secs(2);
 /// A starting machine waits this long for its peers, or it would report them as down.
@@ -58,7 +59,9 @@ struct WatchedState {
 }
 
 /// The state of the check-in loop. It is reset when the route to the vendor changes.
-struct Timers {
+pub struct Timers {
+    settings: Arc<Settings>,
+    begun: Instant,
     /// The schedule for contacting the hub, or else for reading the list of releases.
     server: Schedule,
     reported: Option<WatchedState>,
@@ -73,42 +76,6 @@ fn is_used(settings: &Settings) -> bool {
 }
 
 impl Hub {
-    pub async fn run(self: Arc<Self>) {
-        let mut watch = self.configuration.watch();
-        loop {
-            self.ledger.clear_alarm();
-            let Ok(settings) = watch
-                .wait_for(|it| is_used(it))
-                .await
-                .map(|it| Arc::clone(&it))
-            else {
-                return;
-            };
-
-            let begun = time::mono();
-            let mut timers = Timers {
-                server: Schedule::new(0),
-                reported: None,
-                mail: Schedule::new(0),
-                mailed_alarms: [].into(),
-                daily_first_ms: DAILY_FIRST_MS
-                    .saturating_sub(time::millis(self.cluster.started.elapsed())),
-            };
-            while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
-                self.save().await;
-                Box::pin(self.check_in_if_due(&mut timers, begun)).await;
-                if !self.pause().await {
-                    return;
-                }
-            }
-
-            self.save().await;
-            if !self.pause().await {
-                return;
-            }
-        }
-    }
-
     /// The summary as a check-in would send it now.
     pub async fn summary(&self) -> Summary {
         Summary {
@@ -172,14 +139,6 @@ impl Hub {
     async fn save(&self) {
         self.ledger.save().await;
         self.bundles.audit_earlier_steps().await;
-    }
-
-    /// Returns false if the node stops.
-    async fn pause(&self) -> bool {
-        tokio::select! {
-            () = self.stopping.begun() => false,
-            () = tick::next(TICK) => true,
-        }
     }
 
     /// Whether this machine checks in for the cluster. The first live member does. While its
@@ -458,4 +417,37 @@ fn is_same_route(one: &Settings, other: &Settings) -> bool {
     (&one.hub.client, &one.hub.mail_to, &one.vendor)
         == (&other.hub.client, &other.hub.mail_to, &other.vendor)
         && (one.hub.mail_to.is_none() || one.mail == other.mail)
+}
+
+impl Worker<Option<Timers>> for Hub {
+    const NAME: &str = "check-ins";
+
+    async fn work(self: &Arc<Self>, progress: &mut Option<Timers>) -> Wake {
+        let settings = self.configuration.now();
+        if progress.is_none() {
+            self.ledger.clear_alarm();
+            if !is_used(&settings) {
+                return Wake::SettingsChange;
+            }
+        }
+        let timers = progress.get_or_insert_with(|| Timers {
+            settings,
+            begun: time::mono(),
+            server: Schedule::new(0),
+            reported: None,
+            mail: Schedule::new(0),
+            mailed_alarms: [].into(),
+            daily_first_ms: DAILY_FIRST_MS
+                .saturating_sub(time::millis(self.cluster.started.elapsed())),
+        });
+
+        self.save().await;
+        if self.is_sender() && is_same_route(&timers.settings, &self.configuration.now()) {
+            let begun = timers.begun;
+            Box::pin(self.check_in_if_due(timers, begun)).await;
+        } else {
+            *progress = None;
+        }
+        Wake::Tick(TICK)
+    }
 }

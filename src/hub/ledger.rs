@@ -24,6 +24,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::{Configuration, Settings};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
 
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The limit on unsaved commands: twice the requests of a day, each with its decision.
@@ -198,6 +199,7 @@ impl Ledger {
                 && failure != *recorded
             {
                 tracing::warn!(why, "a check-in with the vendor failed");
+                worker::record_error(why);
             }
             *recorded = failure;
 

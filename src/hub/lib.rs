@@ -32,7 +32,6 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::stopping::Stopping;
 
 /// Checks in with the vendor, and acts on its requests and offers.
 pub struct Hub {
@@ -40,7 +39,6 @@ pub struct Hub {
     configuration: Arc<Configuration>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
-    stopping: Stopping,
     pub ledger: Arc<Ledger>,
     alarms: Arc<Alarms>,
     summaries: Arc<Summaries>,
@@ -84,7 +82,6 @@ impl Hub {
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
             ledger,
             alarms,
             summaries,

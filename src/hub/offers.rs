@@ -450,10 +450,7 @@ impl Hub {
             let read = downloaded
                 .map_err(|error| NodeError::Unsuitable(error.to_string()))?
                 .read_to_end(&mut bytes);
-            read.map_err(|source| NodeError::Io {
-                doing: "reading a package",
-                source,
-            })?;
+            read.map_err(NodeError::io("reading a package"))?;
 
             if checksum::sha256(&[&bytes]) != file.sha256 {
                 return Err(NodeError::Unsuitable(

@@ -195,10 +195,7 @@ impl Hub {
             .requests
             .iter()
             .find(|record| record.request.id == request);
-        let record = record.ok_or_else(|| NodeError::NotFound {
-            what: "request",
-            name: request.to_owned(),
-        })?;
+        let record = record.ok_or_else(|| NodeError::not_found("request", request))?;
 
         match record.status_at(self.cluster.time_ms()) {
             RequestStatus::Open => Ok(()),

@@ -302,10 +302,7 @@ impl Keys {
         kind: Kind,
         values: &[Action],
     ) -> Result<Object, NodeError> {
-        let random = rng::nonzero_u64().map_err(|source| NodeError::Io {
-            doing: "restoring a key",
-            source,
-        })?;
+        let random = rng::nonzero_u64().map_err(NodeError::io("restoring a key"))?;
         let actor = Actor {
             node: self.me(),
             incarnation: Incarnation(random),

@@ -488,7 +488,6 @@ pub(crate) fn assemble(
         )),
         shared_state: Arc::new(SharedState::new(
             runtime,
-            subsystems.clone(),
             repair.clone(),
             timeline.clone(),
             alarms.clone(),

@@ -18,7 +18,6 @@ pub mod outcomes;
 pub mod refusals;
 pub mod rescue;
 pub mod restarts;
-pub mod shared;
 pub mod timeline;
 pub mod top_clients;
 pub mod watchdog;

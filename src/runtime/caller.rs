@@ -303,8 +303,5 @@ pub(crate) fn access_revoked_error() -> NodeError {
 
 /// 256 random bits. Fails if the kernel has no entropy yet.
 pub fn random_secret() -> Result<[u8; 32], NodeError> {
-    rng::array().map_err(|source| NodeError::Io {
-        doing: "asking for randomness",
-        source,
-    })
+    rng::array().map_err(NodeError::io("asking for randomness"))
 }

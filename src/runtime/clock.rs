@@ -11,13 +11,13 @@ use ringfort_base::time;
 
 use crate::cluster::Cluster;
 use crate::cluster::queries::DIAGNOSIS_TIMEOUT;
-use crate::error::NodeError;
-use crate::stopping::Stopping;
+use crate::worker::{Wake, Worker};
 use crate::{drill, procfs, worker};
 use ringfort_base::checksum;
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_store as store;
+use std::time::Instant;
 
 const CLOCK_TICK: Duration = Duration::from_secs(1);
 /// How often the clock state is saved. After a kill, the time since the last save counts as time
@@ -107,45 +107,6 @@ impl WallClock {
     pub fn jumped_ms(&self) -> Option<i64> {
         self.refresh().jumped_ms()
     }
-
-    /// Checks the clock and saves its state until the node stops.
-    pub async fn run(self: Arc<Self>, stopping: Stopping) {
-        let mut saved_at = None;
-        let mut was_trusted = false;
-
-        loop {
-            let is_due = saved_at
-                .is_none_or(|at| time::mono().saturating_duration_since(at) >= SAVE_INTERVAL);
-            let is_stopping = stopping.has_begun();
-            let clock = self.refresh();
-            let is_trusted = clock.trusted_ms().is_some();
-            let trust_changed = is_trusted != was_trusted;
-            was_trusted = is_trusted;
-
-            if trust_changed || is_due || is_stopping {
-                let this = Arc::clone(&self);
-                let written = worker::block(SAVE_TASK, move || {
-                    store::clock::write(&this.dir, &clock).map_err(|source| NodeError::Io {
-                        doing: SAVE_TASK,
-                        source,
-                    })
-                });
-                if let Err(error) = written.await {
-                    tracing::warn!(%error, "after the next start expired values are removed later");
-                }
-                saved_at = Some(time::mono());
-            }
-
-            if is_stopping {
-                return;
-            }
-
-            tokio::select! {
-                () = stopping.begun() => {}
-                () = tick::next(CLOCK_TICK) => {}
-            }
-        }
-    }
 }
 
 fn read(boot: u64) -> Reading {
@@ -154,5 +115,32 @@ fn read(boot: u64) -> Reading {
         boot,
         steady_ms,
         wall_ms: wall.as_millis(),
+    }
+}
+
+/// Checks the clock and saves its state. The progress is the time of the last save, and whether the
+/// clock was trusted then.
+impl Worker<Option<(Instant, bool)>> for WallClock {
+    const NAME: &str = "clock";
+
+    async fn work(self: &Arc<Self>, saved: &mut Option<(Instant, bool)>) -> Wake {
+        let clock = self.refresh();
+        let is_trusted = clock.trusted_ms().is_some();
+        if saved.is_none_or(|(at, was_trusted)| {
+            at.elapsed() >= SAVE_INTERVAL || was_trusted != is_trusted
+        }) {
+            let dir = self.dir.clone();
+            let written = worker::block_io(SAVE_TASK, move || store::clock::write(&dir, &clock));
+            if let Err(error) = written.await {
+                tracing::warn!(%error, "after the next start expired values are removed later");
+                worker::record_error(&error);
+            }
+            *saved = Some((time::mono(), is_trusted));
+        }
+        Wake::Tick(CLOCK_TICK)
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut Option<(Instant, bool)>) {
+        self.work(&mut None).await;
     }
 }

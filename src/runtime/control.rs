@@ -16,6 +16,7 @@ use crate::control::catch_ups::CatchUps;
 use crate::control::view::View;
 use crate::error::NodeError;
 use crate::peer_status::PeerStatuses;
+use crate::worker::{Stop, Wake, Worker};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, SteadyTime, WallTime};
@@ -123,15 +124,6 @@ impl Control {
         };
         // The future is boxed, because otherwise its size would add to that of every request.
         Box::pin(self.catch_ups.after_now(catch_up)).await;
-    }
-
-    /// Builds the view after every change of the control state, which wakes the tasks that wait for
-    /// it.
-    pub async fn follow_views(self: Arc<Self>) {
-        let mut views = self.group.watch();
-        while views.changed().await.is_ok() {
-            let _view = self.view();
-        }
     }
 
     /// Subscribes to the log index of this node's view.
@@ -395,10 +387,7 @@ impl Control {
             .rfind(|(_, member)| member.name == id_or_name);
         match removed {
             Some((node, _)) => Ok(*node),
-            None => Err(NodeError::NotFound {
-                what: "machine",
-                name: id_or_name.to_owned(),
-            }),
+            None => Err(NodeError::not_found("machine", id_or_name)),
         }
     }
 
@@ -409,5 +398,28 @@ impl Control {
             .iter()
             .map(|(node, member)| (*node, member.name.clone()))
             .collect()
+    }
+}
+
+/// Builds the view after every change of the control state, which wakes the tasks that wait for it.
+impl Worker<Option<Arc<View>>> for Control {
+    const NAME: &str = "views";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, built: &mut Option<Arc<View>>) -> Wake {
+        *built = Some(self.view());
+        Wake::Signal
+    }
+
+    async fn signal(&self, built: &mut Option<Arc<View>>) {
+        let mut changes = self.group.watch();
+        let (index, state) = self.group.view();
+        if built
+            .as_ref()
+            .is_some_and(|view| view.index >= index && Arc::ptr_eq(&view.state, &state))
+        {
+            drop(state);
+            let _never_closed = changes.changed().await;
+        }
     }
 }

@@ -119,10 +119,7 @@ impl DataDisk {
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
     pub async fn spool_to_file(&self, mut body: Pieces) -> Result<File, NodeError> {
-        let failed = |source| NodeError::Io {
-            doing: "keeping the upload",
-            source,
-        };
+        let failed = NodeError::io("keeping the upload");
 
         let dir = self.dir.clone();
         let mut file = worker::block("keeping the upload", move || {

@@ -256,6 +256,16 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// Converts an I/O error, for `map_err`.
+    pub fn io(doing: &'static str) -> impl Fn(std::io::Error) -> Self + Copy {
+        move |source| Self::Io { doing, source }
+    }
+
+    pub fn not_found(what: &'static str, name: impl std::fmt::Display) -> Self {
+        let name = name.to_string();
+        Self::NotFound { what, name }
+    }
+
     /// Whether a conditional change was refused because another one came first.
     pub fn is_concurrent_change(&self) -> bool {
         matches!(

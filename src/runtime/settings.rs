@@ -31,7 +31,9 @@ use crate::settings::mail::MailOptions;
 use crate::settings::support::Support;
 use crate::vendor::Vendor;
 use crate::worker;
+use crate::worker::{Stop, Wake, Worker};
 use ringfort_base::listen;
+use ringfort_base::shared::Shared;
 use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_config::disk_share::DiskShare;
@@ -257,38 +259,6 @@ impl Configuration {
         self.in_force.send_replace(Arc::new(settings));
     }
 
-    /// Publishes new settings whenever the cluster's settings change.
-    pub async fn run(self: Arc<Self>) {
-        let mut index_changes = self.control.watch_index();
-        let mut known = None;
-        loop {
-            let state = self.control.state();
-            let inputs = (state.sections.settings.clone(), state.is_restored_copy());
-            if known.as_ref() != Some(&inputs) {
-                self.change_machine(|_| {});
-
-                let data = self.data.clone();
-                let key = state
-                    .sections
-                    .settings
-                    .get("support_key")
-                    .map(|key| key.reveal().to_owned());
-                let saved = worker::block("noting the vendor's key", move || {
-                    support::save_key(&data, key.as_deref())
-                });
-                if let Err(error) = saved.await {
-                    tracing::warn!(%error, "a rescue console would not know the vendor's key");
-                }
-                known = Some(inputs);
-            }
-            drop(state);
-
-            if index_changes.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// The queue of reload requests. Only the first caller's receiver gets any.
     pub fn reload_requests(&self) -> mpsc::Receiver<ReloadRequest> {
         let (sender, receiver) = mpsc::channel(RELOADS_WAITING);
@@ -452,5 +422,38 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         certificate: machine.certificate.clone(),
         refused: machine.refused.clone(),
         after_promotion: None,
+    }
+}
+
+/// The cluster's settings, and whether it is a restored copy.
+type SettingsInputs = (Shared<ringfort_proto::control::settings::Settings>, bool);
+
+/// Publishes new settings whenever the cluster's settings change.
+impl Worker<Option<SettingsInputs>> for Configuration {
+    const NAME: &str = "settings";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, known: &mut Option<SettingsInputs>) -> Wake {
+        let state = self.control.state();
+        let inputs = (state.sections.settings.clone(), state.is_restored_copy());
+        if known.as_ref() == Some(&inputs) {
+            return Wake::ControlChange;
+        }
+        self.change_machine(|_| {});
+
+        let data = self.data.clone();
+        let key = inputs
+            .0
+            .get("support_key")
+            .map(|key| key.reveal().to_owned());
+        let saved = worker::block("saving the vendor's key", move || {
+            support::save_key(&data, key.as_deref())
+        });
+        if let Err(error) = saved.await {
+            tracing::warn!(%error, "a rescue console would not know the vendor's key");
+            worker::record_error(&error);
+        }
+        *known = Some(inputs);
+        Wake::ControlChange
     }
 }

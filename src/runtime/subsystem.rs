@@ -10,7 +10,6 @@ use crate::telemetry::Gauge;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::Series;
 use ringfort_observe::outcomes::dependencies::Dependencies;
-use ringfort_observe::shared::Piece;
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
 
@@ -41,11 +40,6 @@ pub trait Subsystem: Send + Sync {
     /// Like [`Self::own_findings`], for findings whose cause already names its subject.
     fn findings(&self) -> Vec<Finding> {
         Vec::new()
-    }
-
-    /// Its row of `ringfort shared`, if it keeps state in the control group.
-    fn shared_state(&self) -> Option<Piece> {
-        None
     }
 
     /// Its file in a support bundle. It must hold no data of the customer.

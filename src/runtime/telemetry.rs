@@ -87,6 +87,32 @@ pub struct Counts {
     pub latency: [u64; LATENCY_BUCKETS],
 }
 
+impl Counts {
+    /// The responses after `earlier`.
+    pub fn since(&self, earlier: &Self) -> Self {
+        let mut counts = *self;
+        let now = counts.classes.iter_mut().chain(&mut counts.latency);
+        for (now, earlier) in now.zip(earlier.classes.iter().chain(&earlier.latency)) {
+            *now = now.saturating_sub(*earlier);
+        }
+        counts
+    }
+
+    pub fn total(&self) -> u64 {
+        self.classes.iter().sum()
+    }
+
+    /// The responses with status 4xx.
+    pub fn refused(&self) -> u64 {
+        self.classes[3]
+    }
+
+    /// The responses with status 5xx.
+    pub fn failed(&self) -> u64 {
+        self.classes[4]
+    }
+}
+
 #[derive(Default)]
 pub struct Telemetry {
     operations: [OperationCounters; OPERATION_COUNT],

@@ -5,6 +5,7 @@
 //! restart ([`vital`]), the process exits with a message and the supervisor restarts it.
 //! `base::tasks` holds the statistics.
 
+use std::fmt::Display;
 use std::future::Future;
 use std::io;
 use std::panic::resume_unwind;
@@ -20,6 +21,10 @@ use ringfort_base::time::Uptime;
 use ringfort_base::{exit, tasks};
 use ringfort_observe::restarts::{Restarts, Verdict};
 
+mod rounds;
+
+pub use rounds::{Stop, Wake, Worker};
+
 tokio::task_local! {
     static NAME: &'static str;
 }
@@ -27,6 +32,13 @@ tokio::task_local! {
 /// The name of the current task, if this module started it.
 pub fn name() -> Option<&'static str> {
     NAME.try_with(|name| *name).ok()
+}
+
+/// Shows `error` as the last error of the current task. It must quote no key, value or secret.
+pub fn record_error(error: &dyn Display) {
+    if let Some(name) = name() {
+        tasks::record_error(name, error.to_string());
+    }
 }
 
 /// Runs a future under its own name.
@@ -151,6 +163,14 @@ pub fn block<T: Send + 'static>(
         finished.await?;
         receiver.await.unwrap_or(Err(NodeError::Unknown))
     }
+}
+
+/// Like [`block`], for work that fails with an I/O error.
+pub fn block_io<T: Send + 'static>(
+    doing: &'static str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> impl Future<Output = Result<T, NodeError>> + Send {
+    block(doing, move || work().map_err(NodeError::io(doing)))
 }
 
 /// The body of [`block`]. It is not generic, so that it is compiled only once.

@@ -358,12 +358,8 @@ impl ExportState {
                 } else {
                     definition.take()
                 };
-                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to).map_err(
-                    |source| NodeError::Io {
-                        doing: "writing an export",
-                        source,
-                    },
-                )
+                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
+                    .map_err(NodeError::io("writing an export"))
             }
             Encoder::Table { columns, style } => match only_value(key, object, now_ms)? {
                 Some(body) => style.write_row(columns, key, body, to),

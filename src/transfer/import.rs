@@ -547,10 +547,7 @@ impl Survey {
     fn scan(file: &File, shape: &ParseOptions) -> Result<Self, FileRefusal> {
         let failed = |error: io::Error| FileRefusal::unreadable(&error);
         let mut rows = open_rows(file, shape).map_err(failed)?;
-        let seed = rng::nonzero_u64().map_err(|source| NodeError::Io {
-            doing: "reading a file",
-            source,
-        })?;
+        let seed = rng::nonzero_u64().map_err(NodeError::io("reading a file"))?;
         let mut survey = Self {
             columns: rows.columns().to_vec(),
             seed,

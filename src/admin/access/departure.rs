@@ -10,7 +10,9 @@ use ringfort_base::time;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::identity::removed;
+use std::time::Instant;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -27,57 +29,6 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
     removed::reason(&data.join("identity"))
         .map(OnceLock::from)
         .unwrap_or_default()
-}
-
-/// Waits for this node's departure and records it. Runs until the node stops.
-pub async fn watch(identity_files: Arc<IdentityFiles>) {
-    let mut index_changes = identity_files.control.watch_index();
-    let mut warned = false;
-    let mut claimed_at = None;
-    let mut is_refuted = false;
-
-    loop {
-        if identity_files.control.departure_reason.get().is_some() {
-            is_refuted |= refutes(
-                identity_files.control.group.contact_age(),
-                claimed_at.get_or_insert_with(time::mono).elapsed(),
-            );
-        }
-
-        if let Some(reason) = confirmed_reason(&identity_files, is_refuted) {
-            match mark_removed(
-                &identity_files,
-                identity_files
-                    .control
-                    .departure_reason
-                    .get_or_init(|| reason)
-                    .clone(),
-            )
-            .await
-            {
-                Ok(()) => break,
-                Err(_) if warned => {}
-                Err(error) => {
-                    warned = true;
-                    tracing::error!(%error, "this machine is no longer in the cluster; make sure that ca.key is deleted");
-                }
-            }
-        }
-
-        // The stop is checked last, because operators stop a node right after it has left.
-        if identity_files.stopping.has_begun() {
-            return;
-        }
-        tokio::select! {
-            () = identity_files.stopping.begun() => {}
-            _changed = tokio::time::timeout(CHECK_EVERY, index_changes.changed()) => {}
-        }
-    }
-
-    tracing::info!(
-        "this machine is no longer in the cluster; it has deleted the authority's key and accepts no token"
-    );
-    identity_files.stopping.begun().await;
 }
 
 fn refutes(contact_age: Option<Duration>, claim_age: Duration) -> bool {
@@ -109,10 +60,55 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<
 async fn mark_removed(identity_files: &IdentityFiles, reason: String) -> Result<(), NodeError> {
     let dir = identity_files.disk.dir().join("identity");
     let doing = "marking this machine as removed";
-    worker::block(doing, move || {
-        removed::mark(&dir, &reason).map_err(|source| NodeError::Io { doing, source })
-    })
-    .await
+    worker::block_io(doing, move || removed::mark(&dir, &reason)).await
+}
+
+#[derive(Default)]
+pub struct Departure {
+    /// When a peer first claimed that this node has been removed.
+    claimed_at: Option<Instant>,
+    is_refuted: bool,
+    has_warned: bool,
+    is_recorded: bool,
+}
+
+/// Waits for this node's departure and records it.
+impl Worker<Departure> for IdentityFiles {
+    const NAME: &str = "departure";
+
+    async fn work(self: &Arc<Self>, progress: &mut Departure) -> Wake {
+        if progress.is_recorded {
+            return Wake::Never;
+        }
+        if self.control.departure_reason.get().is_some() {
+            let claimed_for = progress.claimed_at.get_or_insert_with(time::mono).elapsed();
+            progress.is_refuted |= refutes(self.control.group.contact_age(), claimed_for);
+        }
+
+        if let Some(reason) = confirmed_reason(self, progress.is_refuted) {
+            let reason = self.control.departure_reason.get_or_init(|| reason);
+            match mark_removed(self, reason.clone()).await {
+                Ok(()) => {
+                    progress.is_recorded = true;
+                    tracing::info!(
+                        "this machine is no longer in the cluster; it has deleted the authority's key and accepts no token"
+                    );
+                }
+                Err(_) if progress.has_warned => {}
+                Err(error) => {
+                    progress.has_warned = true;
+                    tracing::error!(%error, "this machine is no longer in the cluster; make sure that ca.key is deleted");
+                    worker::record_error(&error);
+                }
+            }
+        }
+        Wake::ControlChangeOrTick(CHECK_EVERY)
+    }
+
+    async fn finish(self: &Arc<Self>, progress: &mut Departure) {
+        // Operators stop a node right after it has left.
+        self.work(progress).await;
+    }
 }
 
 #[cfg(test)]

@@ -58,10 +58,7 @@ impl FormResults {
 
     /// Returns the result's id, which begins with that of this node.
     pub fn store(&self, user: &str, html: String) -> Result<String, NodeError> {
-        let random = rng::array::<16>().map_err(|source| NodeError::Io {
-            doing: "keeping a result",
-            source,
-        })?;
+        let random = rng::array::<16>().map_err(NodeError::io("keeping a result"))?;
         let id = format!("{}-{}", self.cluster.who.node, codec::hex(&random));
 
         let mut waiting = self.waiting.lock();

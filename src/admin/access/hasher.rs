@@ -80,10 +80,7 @@ impl Hasher {
 }
 
 fn hash(password: &str) -> Result<String, NodeError> {
-    let failed = |source| NodeError::Io {
-        doing: "hashing a password",
-        source,
-    };
+    let failed = NodeError::io("hashing a password");
     let salt: [u8; 16] = rng::array().map_err(failed)?;
     let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
     hash.map(|hash| hash.to_string())

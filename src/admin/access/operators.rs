@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::departure;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::{State, User};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::operators;
 use ringfort_store::identity::operators::{Operator, Operators};
@@ -24,7 +23,6 @@ pub struct IdentityFiles {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     pub(crate) disk: Arc<DataDisk>,
-    pub(crate) stopping: Stopping,
 }
 
 impl IdentityFiles {
@@ -33,29 +31,6 @@ impl IdentityFiles {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
-        }
-    }
-
-    /// Keeps `identity/` in step with the control state until the node stops: the operators, and
-    /// the node's own removal.
-    pub async fn run(self: Arc<Self>) {
-        tokio::join!(self.copy_operators(), departure::watch(self.clone()));
-    }
-
-    async fn copy_operators(&self) {
-        let mut index_changes = self.control.watch_index();
-        let mut retry = tokio::time::interval(RETRY_INTERVAL);
-        retry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut written = None;
-
-        loop {
-            self.write_operators(&mut written).await;
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                Ok(()) = index_changes.changed() => {}
-                _at = retry.tick() => {}
-            }
         }
     }
 
@@ -89,7 +64,8 @@ impl IdentityFiles {
         match done.await {
             Ok(()) => *written = Some(current),
             Err(error) => {
-                tracing::warn!(%error, "who may sign in to the rescue console could not be written down")
+                tracing::warn!(%error, "who may sign in to the rescue console could not be written down");
+                worker::record_error(&error);
             }
         }
     }
@@ -106,6 +82,16 @@ fn operators_of(state: &State) -> Operators {
     operator_users
         .map(|(name, user)| (name.clone(), to_operator(user)))
         .collect()
+}
+
+/// Keeps the operators in `identity/` in step with the control state.
+impl Worker<Option<Operators>> for IdentityFiles {
+    const NAME: &str = "operators";
+
+    async fn work(self: &Arc<Self>, written: &mut Option<Operators>) -> Wake {
+        self.write_operators(written).await;
+        Wake::ControlChangeOrTick(RETRY_INTERVAL)
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use ringfort_base::id::NodeId;
 use ringfort_control::consensus::Consensus as _;
@@ -30,6 +30,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, Reload};
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::peer::{self, PeerFiles};
 use ringfort_store::identity::{Identity, IdentityError, replacement};
@@ -210,26 +211,6 @@ impl TrustService {
         .await
     }
 
-    /// Pins this node's key and follows the replacement. Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut index_changes = self.control.watch_index();
-        let mut done = None;
-        loop {
-            let failure = Box::pin(self.follow(&mut done))
-                .await
-                .err()
-                .map(|error| error.to_string());
-            let has_failed = failure.is_some();
-            *self.failure.lock() = failure;
-
-            if has_failed {
-                sleep(RETRY_AFTER).await;
-            } else if index_changes.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
     /// Performs this node's part of the current step. `done` is the last step that this process has
     /// checked against its files. Each process checks again, because the files may have been
     /// restored from a snapshot.
@@ -378,10 +359,8 @@ impl TrustService {
         };
 
         if let Some(wire) = self.cluster.wire() {
-            wire.renew(&identity).map_err(|source| NodeError::Io {
-                doing: "renewing the certificate for other machines",
-                source,
-            })?;
+            wire.renew(&identity)
+                .map_err(NodeError::io("renewing the certificate for other machines"))?;
         }
 
         self.authority.set(current);
@@ -442,5 +421,21 @@ impl Subsystem for TrustService {
         let document =
             json!({ "state": step?, "waiting": waiting_for.len(), "unpinned": unpinned.len() });
         Some(BundlePart::new("authority", std::future::ready(document)))
+    }
+}
+
+/// Pins this node's key, and follows the replacement of the authority.
+impl Worker<Option<([u8; 32], Step)>> for TrustService {
+    const NAME: &str = "trust";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, done: &mut Option<([u8; 32], Step)>) -> Wake {
+        let failure = Box::pin(self.follow(done)).await.err();
+        *self.failure.lock() = failure.as_ref().map(ToString::to_string);
+        let Some(error) = failure else {
+            return Wake::ControlChange;
+        };
+        worker::record_error(&error);
+        Wake::After(RETRY_AFTER)
     }
 }

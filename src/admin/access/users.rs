@@ -73,10 +73,7 @@ impl Access {
     ) -> Result<(), NodeError> {
         // Report a missing user before a weak password. The state machine checks again.
         if !self.control.state().users.contains_key(name) {
-            return Err(NodeError::NotFound {
-                what: "user",
-                name: name.to_owned(),
-            });
+            return Err(NodeError::not_found("user", name));
         }
 
         let password_hash = self.hash_new(name, password).await?;
@@ -135,10 +132,7 @@ impl Access {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         if !state.users.contains_key(name) {
-            return Err(NodeError::NotFound {
-                what: "user",
-                name: name.to_owned(),
-            });
+            return Err(NodeError::not_found("user", name));
         }
 
         if *state.groups_of(name) != groups {

@@ -32,6 +32,7 @@ use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::telemetry::Operation;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::slots;
 use ringfort_store::slots::{Slots, Trial};
@@ -109,39 +110,6 @@ fn local_previous_release(rollout: &Rollout, data: &Path, launcher: &str) -> Opt
 }
 
 impl Updates {
-    /// Does this machine's part of updates until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let data = self.disk.dir().to_owned();
-        let began_ms = WallTime::now().as_millis();
-
-        let mut index_changes = self.control.watch_index();
-        let slots = worker::block("reading which release runs", move || {
-            Ok::<_, NodeError>(Slots::read(&data))
-        })
-        .await;
-        let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
-
-        let mut missing = MissingPeers::default();
-        while !self.stopping.has_begun() {
-            let pause = match self.advance_rollout(away_ms, &mut missing).await {
-                Ok(pause) => pause,
-                Err(error) => {
-                    tracing::warn!(%error, "the update does not go on yet");
-                    TICK
-                }
-            };
-            if pause > TICK {
-                // Nodes are not watched during a long pause, so these times would be stale.
-                missing = MissingPeers::default();
-            }
-            tokio::select! {
-                () = self.stopping.begun() => {}
-                () = tokio::time::sleep(pause) => {}
-                _changed = index_changes.changed(), if pause > TICK => {}
-            }
-        }
-    }
-
     /// Gathers this machine's state and takes the rollout's next action. Returns how long to wait
     /// before the next check. `away_ms` is how long the machine was down for its last restart.
     async fn advance_rollout(
@@ -412,6 +380,7 @@ impl Updates {
         };
         if let Err(error) = worker::block("removing old releases", tidy).await {
             tracing::warn!(%error, "old releases could not be removed");
+            worker::record_error(&error);
         }
     }
 
@@ -608,6 +577,45 @@ fn spawn_advice(error: &io::Error) -> &'static str {
     }
     "; releases run from the data directory, so mount it without `noexec`, or install this release by hand with \
      `ringfort install`"
+}
+
+#[derive(Default)]
+pub struct RolloutProgress {
+    /// How long this machine was down before its start.
+    away_ms: Option<u64>,
+    missing: MissingPeers,
+}
+
+/// Does this machine's part of updates.
+impl Worker<RolloutProgress> for Updates {
+    const NAME: &str = "updates";
+
+    async fn work(self: &Arc<Self>, progress: &mut RolloutProgress) -> Wake {
+        if progress.away_ms.is_none() {
+            let data = self.disk.dir().to_owned();
+            let began_ms = WallTime::now().as_millis();
+            let slots = worker::block("reading which release runs", move || Ok(Slots::read(&data)));
+            progress.away_ms = slots
+                .await
+                .ok()
+                .map(|slots| began_ms.saturating_sub(slots.stopped_ms));
+        }
+
+        let away_ms = *progress.away_ms.get_or_insert(0);
+        match self.advance_rollout(away_ms, &mut progress.missing).await {
+            Ok(pause) if pause > TICK => {
+                // Nodes are not watched during a long pause, so these times would be stale.
+                progress.missing = MissingPeers::default();
+                Wake::ControlChangeOrTick(pause)
+            }
+            Ok(pause) => Wake::After(pause),
+            Err(error) => {
+                tracing::warn!(%error, "the update cannot continue yet");
+                worker::record_error(&error);
+                Wake::After(TICK)
+            }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -12,37 +12,13 @@ use ringfort_proto::app::call::{ObjectCall, ObjectError};
 use ringfort_proto::app::turn::Trigger;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_runtime::join::join_all;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The delay after a failure that could not be recorded in the object's row, for example because
 /// the disk is full.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
-    /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        loop {
-            let classes = self.available_classes();
-            let finders: BTreeMap<_, _> = classes
-                .iter()
-                .map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket))))
-                .collect();
-            self.host.objects.finders.lock().clone_from(&finders);
-            self.alarms
-                .lock()
-                .retain(|(class, _), _| classes.contains_key(class));
-
-            let searches = join_all(finders.iter().map(|(class, finder)| {
-                finder.run(|key| Arc::clone(&self).fire_timer(class.clone(), key.clone()))
-            }));
-            tokio::select! {
-                () = self.stopping.begun() => return,
-                () = self.wait_for_class_change(&classes) => {}
-                _ = searches, if !classes.is_empty() => {}
-                () = Box::pin(self.keep_counting_alarms()), if !classes.is_empty() => {}
-            }
-        }
-    }
-
     /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing
     /// or being restored.
     fn available_classes(&self) -> BTreeMap<String, BucketId> {
@@ -86,5 +62,41 @@ impl Objects {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
+    }
+}
+
+/// Fires timers and counts alarms while the app has classes of objects.
+impl Worker for Objects {
+    const NAME: &str = "timers";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let classes = self.available_classes();
+        let finders: BTreeMap<_, _> = classes
+            .iter()
+            .map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket))))
+            .collect();
+        self.host.objects.finders.lock().clone_from(&finders);
+        self.alarms
+            .lock()
+            .retain(|(class, _), _| classes.contains_key(class));
+
+        if classes.is_empty() {
+            return Wake::Signal;
+        }
+
+        let searches = join_all(finders.iter().map(|(class, finder)| {
+            finder.run(|key| Arc::clone(self).fire_timer(class.clone(), key.clone()))
+        }));
+        tokio::select! {
+            () = self.wait_for_class_change(&classes) => {}
+            _ = searches => {}
+            () = Box::pin(self.keep_counting_alarms()) => {}
+        }
+        Wake::Now
+    }
+
+    async fn signal(&self, _: &mut ()) {
+        self.wait_for_class_change(&BTreeMap::new()).await;
     }
 }

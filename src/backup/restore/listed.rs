@@ -141,16 +141,12 @@ impl Backups {
                 .open_listed(name)
                 .await?
                 .ok_or_else(|| Reason::NotFound.because("no such backup"))?;
-            worker::block("reading a backup", move || {
+            worker::block_io("reading a backup", move || {
                 let mut chunk = Vec::new();
                 let read = file
                     .seek(SeekFrom::Start(offset))
                     .and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
                 read.map(|_| codec::base64(&chunk))
-                    .map_err(|source| NodeError::Io {
-                        doing: "reading a backup",
-                        source,
-                    })
             })
             .await
         };
@@ -182,17 +178,13 @@ impl Backups {
                     .as_ref()
                     .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
             };
-            let opened = paths
+            paths
                 .iter()
                 .map(File::open)
                 .find(|opened| !is_missing(opened))
-                .transpose();
-            opened.map_err(|source| NodeError::Io {
-                doing: "opening a backup",
-                source,
-            })
+                .transpose()
         };
-        worker::block("opening a backup", open).await
+        worker::block_io("opening a backup", open).await
     }
 
     /// Copies a backup to this node's disk, from the machine that lists it.

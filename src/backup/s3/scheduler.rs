@@ -27,6 +27,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The range of the random delay between two checks, so that nodes seldom announce at the same
 /// time.
@@ -88,38 +89,6 @@ impl Drop for AnnouncementGuard<'_> {
 }
 
 impl S3Backups {
-    /// Uploads backups when they are due, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut settings = self.backups.configuration.watch();
-        let relevant = |it: &Settings| {
-            (
-                it.s3_backups.clone(),
-                it.backup_without.clone(),
-                it.backup_keys.is_empty(),
-            )
-        };
-
-        while !self.backups.stopping.has_begun() {
-            let current = relevant(&settings.borrow_and_update());
-            *self.status.lock() = super::Status::new();
-            self.backups.coverage.record_upload(0);
-            self.backups.coverage.expire_survey();
-            let keep_uploading = async {
-                match &current.0 {
-                    Some(schedule) => Box::pin(self.keep_uploading(schedule)).await,
-                    None => std::future::pending().await,
-                }
-            };
-
-            tokio::select! {
-                () = self.backups.stopping.begun() => {}
-                _ = async { settings.wait_for(|next| relevant(next) != current).await.is_ok() } => {}
-                () = keep_uploading => {}
-            }
-            self.abort_own_upload().await;
-        }
-    }
-
     pub fn announcement(&self) -> Announcement {
         self.status.lock().announcement.clone()
     }
@@ -156,6 +125,7 @@ impl S3Backups {
                 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys())
             {
                 tracing::error!(%error, "no backup was uploaded");
+                ringfort_runtime::worker::record_error(&error);
                 self.status.lock().failure = Some(error.to_string());
             }
         }
@@ -289,6 +259,7 @@ impl S3Backups {
         // the new backup is stored.
         if let Err(error) = self.abort_abandoned(&client).await.and(aborted) {
             tracing::warn!(%error, "abandoned uploads stay in S3");
+            ringfort_runtime::worker::record_error(&error);
         }
         if let Err(error) = Box::pin(self.prune(&client, schedule, &listing, new)).await {
             tracing::warn!(error = error.text, "old backups stay in S3");
@@ -404,5 +375,49 @@ impl PartSplitter {
             part.extend_from_slice(&self.rest.split_to(self.rest.len().min(size - part.len())));
         }
         Ok(part.freeze())
+    }
+}
+
+/// Uploads backups when they are due. A round lasts until the settings change.
+impl Worker for S3Backups {
+    const NAME: &str = "backups to S3";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let mut settings = self.backups.configuration.watch();
+        let relevant = |it: &Settings| {
+            (
+                it.s3_backups.clone(),
+                it.backup_without.clone(),
+                it.backup_keys.is_empty(),
+            )
+        };
+        let current = relevant(&settings.borrow_and_update());
+
+        *self.status.lock() = super::Status::new();
+        self.backups.coverage.record_upload(0);
+        self.backups.coverage.expire_survey();
+        let Some(schedule) = &current.0 else {
+            return Wake::Signal;
+        };
+
+        tokio::select! {
+            _ = async { settings.wait_for(|next| relevant(next) != current).await.is_ok() } => {}
+            () = Box::pin(self.keep_uploading(schedule)) => {}
+        }
+        self.abort_own_upload().await;
+        Wake::Now
+    }
+
+    async fn signal(&self, _: &mut ()) {
+        let mut settings = self.backups.configuration.watch();
+        let _never_closed = settings
+            .wait_for(|it| it.s3_backups.is_some())
+            .await
+            .is_ok();
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut ()) {
+        self.abort_own_upload().await;
     }
 }

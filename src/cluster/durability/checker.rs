@@ -31,7 +31,7 @@ use ringfort_store::memory::{JournalState, Loss};
 const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state of the durability task between its checks.
-pub(super) struct DurabilityChecker {
+pub struct DurabilityChecker {
     durability: Arc<Durability>,
     /// The view counts as fresh if there was contact with the leader after this time.
     contact_since: Instant,

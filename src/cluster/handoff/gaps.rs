@@ -14,7 +14,6 @@ use crate::handoff::Handoff;
 use crate::handoff::pull::Transfer;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, OPERATION_BUDGET};
-use ringfort_base::tick;
 use ringfort_proto::cluster::merkle::Scope;
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::control::Bucket;
@@ -23,6 +22,7 @@ use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message::{RangeSum, Request, Response};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::gaps::{Extent, Gap};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::salvage::Refill;
@@ -31,32 +31,7 @@ const TICK: Duration = Duration::from_secs(2);
 /// Refilled gaps are closed in batches of this size, because each batch rewrites their file.
 const CLOSE_EVERY: usize = 32;
 
-impl Handoff {
-    /// Refills gaps until the node stops.
-    pub async fn run_gap_refills(self: Arc<Self>) {
-        let mut refiller = Refiller {
-            handoff: Arc::clone(&self),
-            prepared: Vec::new(),
-        };
-        let keep_refilling = async {
-            loop {
-                tick::next(TICK).await;
-                if !self.store.gaps().is_empty()
-                    && let Err(error) = refiller.round().await
-                {
-                    tracing::debug!(%error, "lost keys are not refilled yet");
-                }
-            }
-        };
-
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = keep_refilling => {}
-        }
-    }
-}
-
-struct Refiller {
+pub struct Refiller {
     handoff: Arc<Handoff>,
     /// The gaps for which [`Self::prepare`] has run.
     prepared: Vec<Gap>,
@@ -322,5 +297,25 @@ impl GapRefill<'_> {
             }
         }
         Ok(Some(()))
+    }
+}
+
+impl Worker<Option<Refiller>> for Handoff {
+    const NAME: &str = "lost keys";
+    const STOP: Stop = Stop::Cancel;
+    const START: Wake = Wake::Tick(TICK);
+
+    async fn work(self: &Arc<Self>, refiller: &mut Option<Refiller>) -> Wake {
+        let refiller = refiller.get_or_insert_with(|| Refiller {
+            handoff: Arc::clone(self),
+            prepared: Vec::new(),
+        });
+        if !self.store.gaps().is_empty()
+            && let Err(error) = refiller.round().await
+        {
+            tracing::debug!(%error, "lost keys are not refilled yet");
+            worker::record_error(&error);
+        }
+        Wake::Tick(TICK)
     }
 }

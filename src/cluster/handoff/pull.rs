@@ -37,14 +37,16 @@ pub(super) struct PullLimiter {
     paused: watch::Sender<bool>,
 }
 
-impl PullLimiter {
-    pub(super) fn new() -> Self {
+impl Default for PullLimiter {
+    fn default() -> Self {
         Self {
             permits: Semaphore::new(HANDOFFS_AT_ONCE),
             paused: watch::Sender::new(false),
         }
     }
+}
 
+impl PullLimiter {
     /// Pauses or resumes all pulls. A pull pauses after its current page.
     pub(super) fn pause(&self, pause: bool) {
         self.paused

@@ -17,6 +17,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{Decision, StoreError};
 
 /// The most bytes of objects behind one page of keys. With this limit, large objects stay in the
@@ -127,55 +128,6 @@ impl Handoff {
         }
     }
 
-    /// Deletes the data of removed buckets until the node stops. The first pass covers removals
-    /// that this node has missed or not finished.
-    pub async fn run_bucket_removals(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = self.keep_removing_buckets() => {}
-        }
-    }
-
-    async fn keep_removing_buckets(self: &Arc<Self>) {
-        let mut index_changes = self.control.watch_index();
-        let mut finished = None;
-
-        loop {
-            let state = self.control.state();
-            let existing = state.buckets.values().map(|bucket| bucket.id).collect();
-            let buckets = Arc::new(BucketSnapshot {
-                existing,
-                next: state.next_bucket,
-            });
-            if finished == Some(buckets.removed_count()) {
-                let _never_closed = index_changes.changed().await;
-                continue;
-            }
-
-            // The pass waits for the index first. Writes that reach the index after the pass would
-            // stay until the next one.
-            let keys = self.keys.clone();
-            let mut outcome =
-                worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
-            for partition in PartitionId::all() {
-                outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
-            }
-
-            match outcome {
-                Ok(()) => {
-                    self.cleanup_failures.clear(CleanupJob::RemovedBuckets);
-                    finished = Some(buckets.removed_count());
-                }
-                Err(error) => {
-                    self.cleanup_failures
-                        .record(CleanupJob::RemovedBuckets, SteadyTime::now());
-                    tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
-                    tokio::time::sleep(RETRY_AFTER).await;
-                }
-            }
-        }
-    }
-
     async fn remove_buckets(
         &self,
         partition: PartitionId,
@@ -195,6 +147,53 @@ impl Handoff {
                 .await?;
             if cursor.is_none() {
                 return Ok(());
+            }
+        }
+    }
+}
+
+/// The number of removed buckets at the last complete pass.
+#[derive(Default)]
+pub struct FinishedRemovals(Option<usize>);
+
+/// Deletes the data of removed buckets. The first pass covers removals that this node has missed or
+/// not finished.
+impl Worker<FinishedRemovals> for Handoff {
+    const NAME: &str = "removed buckets";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, finished: &mut FinishedRemovals) -> Wake {
+        let state = self.control.state();
+        let existing = state.buckets.values().map(|bucket| bucket.id).collect();
+        let buckets = Arc::new(BucketSnapshot {
+            existing,
+            next: state.next_bucket,
+        });
+        if finished.0 == Some(buckets.removed_count()) {
+            return Wake::ControlChange;
+        }
+
+        // The pass waits for the index first. Writes that reach the index after the pass would
+        // stay until the next one.
+        let keys = self.keys.clone();
+        let mut outcome =
+            worker::block("removing a bucket", move || keys.wait_for_whole_index()).await;
+        for partition in PartitionId::all() {
+            outcome = outcome.and(self.remove_buckets(partition, &buckets).await);
+        }
+
+        match outcome {
+            Ok(()) => {
+                self.cleanup_failures.clear(CleanupJob::RemovedBuckets);
+                finished.0 = Some(buckets.removed_count());
+                Wake::ControlChange
+            }
+            Err(error) => {
+                self.cleanup_failures
+                    .record(CleanupJob::RemovedBuckets, SteadyTime::now());
+                tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
+                worker::record_error(&error);
+                Wake::After(RETRY_AFTER)
             }
         }
     }

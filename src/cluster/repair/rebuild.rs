@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::restart::{ConfigCheckError, Restarts};
-use ringfort_base::{tick, time};
+use ringfort_base::time;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
@@ -15,7 +15,8 @@ use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The interval between two checks of the conditions for a restart.
 const TICK: Duration = Duration::from_secs(2);
@@ -48,7 +49,6 @@ pub struct Rebuilder {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
-    stopping: Stopping,
     restarts: Arc<Restarts>,
 }
 
@@ -58,49 +58,7 @@ impl Rebuilder {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
             restarts,
-        }
-    }
-
-    /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = self.keep_watching() => {}
-        }
-    }
-
-    async fn keep_watching(&self) {
-        let mut missing_since = None;
-        let mut possible_since = None;
-        let mut logged = None;
-
-        loop {
-            tick::next(TICK).await;
-
-            // A missing directory is more likely hidden by a mount, and a start would begin a new
-            // node in it.
-            let health = self.disk.health();
-            if health.taken.is_none() || health.gone.is_some() {
-                (missing_since, possible_since, logged) = (None, None, None);
-                continue;
-            }
-            if missing_since.get_or_insert_with(time::mono).elapsed() < GRACE {
-                continue;
-            }
-
-            let Err(error) = self.try_restart(&mut possible_since).await else {
-                return;
-            };
-            let reason = error.to_string();
-            if logged.as_ref() != Some(&reason) {
-                tracing::warn!(
-                    reason,
-                    "this node does not restart to recover its missing files now"
-                );
-                logged = Some(reason);
-            }
         }
     }
 
@@ -163,5 +121,44 @@ impl Rebuilder {
             return Err(RebuildError::PeerUnsound);
         }
         Ok(())
+    }
+}
+
+#[derive(Default)]
+pub struct MissingFiles {
+    since: Option<Instant>,
+    restart_possible_since: Option<Instant>,
+    /// The last logged reason against a restart.
+    logged: Option<String>,
+}
+
+impl Worker<MissingFiles> for Rebuilder {
+    const NAME: &str = "missing files";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, missing: &mut MissingFiles) -> Wake {
+        // A missing directory is more likely hidden by a mount, and a start would begin a new node in it.
+        let health = self.disk.health();
+        if health.taken.is_none() || health.gone.is_some() {
+            *missing = MissingFiles::default();
+            return Wake::Tick(TICK);
+        }
+        if missing.since.get_or_insert_with(time::mono).elapsed() < GRACE {
+            return Wake::Tick(TICK);
+        }
+
+        let Err(error) = self.try_restart(&mut missing.restart_possible_since).await else {
+            return Wake::Never;
+        };
+        let reason = error.to_string();
+        if missing.logged.as_ref() != Some(&reason) {
+            tracing::warn!(
+                reason,
+                "this node does not restart to recover its missing files now"
+            );
+            worker::record_error(&reason);
+            missing.logged = Some(reason);
+        }
+        Wake::Tick(TICK)
     }
 }

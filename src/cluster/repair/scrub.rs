@@ -16,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use crate::repair::lost_keys;
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
-use ringfort_base::tick;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -25,8 +24,8 @@ use ringfort_runtime::budget::{Budget, Priority};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::gaps::Gap;
 use ringfort_store::index::chunks::check::{CheckId, DiskCheck};
@@ -84,7 +83,6 @@ pub struct Scrubber {
     budget: Arc<Budget>,
     control: Arc<Control>,
     disk: Arc<DataDisk>,
-    stopping: Stopping,
     store: Arc<DiskStore>,
     /// Partitions to check before the pass reaches them.
     requested: Mutex<Partitions>,
@@ -106,7 +104,6 @@ impl Scrubber {
             budget: runtime.budget.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             requested: Mutex::default(),
             failed: Mutex::default(),
@@ -136,63 +133,6 @@ impl Scrubber {
 
         *verification = Verification::Requested;
         false
-    }
-
-    /// Scrubs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = self.keep_scrubbing() => {}
-        }
-    }
-
-    async fn keep_scrubbing(&self) {
-        let partitions = self.store.summaries().missing().len();
-        if partitions > 0 && self.store.index_bytes() > 0 {
-            tracing::info!(
-                partitions,
-                "rebuilding Merkle trees; comparisons and key counts omit these partitions meanwhile"
-            );
-        }
-
-        let mut unsaved_since: Option<Instant> = None;
-        let mut damage_follow_up = DamageFollowUp::default();
-        let mut merges_resumed_at = None;
-        loop {
-            // The scrub pauses while files are missing, because it must not give up a file that was
-            // only renamed. `rebuild` handles a file that stays missing.
-            if self.are_files_gone() {
-                tick::next(TICK).await;
-                continue;
-            }
-
-            self.follow_up_damage(&mut damage_follow_up).await;
-            self.follow_up_merge(&mut merges_resumed_at).await;
-            self.begin_pass_if_due().await;
-            self.verify_if_requested().await;
-
-            let next = self.next_partition();
-            if let Some((partition, priority)) = next
-                && self.scrub(partition, priority).await
-            {
-                unsaved_since.get_or_insert_with(time::mono);
-            }
-
-            if let Some(since) = unsaved_since
-                && (next.is_none() || since.elapsed() >= SAVE_EVERY)
-            {
-                unsaved_since = None;
-                let store = Arc::clone(&self.store);
-                if let Err(error) =
-                    worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
-                {
-                    tracing::warn!(%error, "the progress of the scrub cannot be saved");
-                }
-            }
-            if next.is_none() {
-                tick::next(TICK).await;
-            }
-        }
     }
 
     fn are_files_gone(&self) -> bool {
@@ -308,6 +248,7 @@ impl Scrubber {
         let mut failed = self.failed.lock();
         if failed.insert(partition, time::mono()).is_none() && failed.len() <= LOGGED_FAILURES_MAX {
             tracing::warn!(%partition, %error, "the scrub cannot read a partition to its end");
+            worker::record_error(&error);
         }
     }
 
@@ -597,5 +538,67 @@ impl Scrubber {
             cause,
             "Check the disk.",
         ))
+    }
+}
+
+#[derive(Default)]
+pub struct ScrubberProgress {
+    has_started: bool,
+    unsaved_since: Option<Instant>,
+    merges_resumed_at: Option<Instant>,
+    damage: DamageFollowUp,
+}
+
+impl Worker<ScrubberProgress> for Scrubber {
+    const NAME: &str = "scrub";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, progress: &mut ScrubberProgress) -> Wake {
+        if !std::mem::replace(&mut progress.has_started, true) {
+            let partitions = self.store.summaries().missing().len();
+            if partitions > 0 && self.store.index_bytes() > 0 {
+                tracing::info!(
+                    partitions,
+                    "rebuilding Merkle trees; comparisons and key counts omit these partitions meanwhile"
+                );
+            }
+        }
+
+        // The scrub pauses while files are missing, because it must not give up a file that was
+        // only renamed. `rebuild` handles a file that stays missing.
+        if self.are_files_gone() {
+            return Wake::Tick(TICK);
+        }
+
+        self.follow_up_damage(&mut progress.damage).await;
+        self.follow_up_merge(&mut progress.merges_resumed_at).await;
+        self.begin_pass_if_due().await;
+        self.verify_if_requested().await;
+
+        let next = self.next_partition();
+        if let Some((partition, priority)) = next
+            && self.scrub(partition, priority).await
+        {
+            progress.unsaved_since.get_or_insert_with(time::mono);
+        }
+
+        if let Some(since) = progress.unsaved_since
+            && (next.is_none() || since.elapsed() >= SAVE_EVERY)
+        {
+            progress.unsaved_since = None;
+            let store = Arc::clone(&self.store);
+            if let Err(error) =
+                worker::block("scrubbing", move || Ok(store.save_summaries()?)).await
+            {
+                tracing::warn!(%error, "the progress of the scrub cannot be saved");
+                worker::record_error(&error);
+            }
+        }
+
+        if next.is_some() {
+            Wake::Now
+        } else {
+            Wake::Tick(TICK)
+        }
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 
 use crate::cleanup::CleanupJob;
@@ -27,6 +26,7 @@ use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::into_peer_response;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::skip_damaged;
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
@@ -89,76 +89,6 @@ enum PurgeResponse {
 }
 
 impl Repair {
-    /// Purges tombstones until the node stops.
-    pub async fn run_purges(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = Box::pin(self.keep_purging()) => {}
-        }
-    }
-
-    async fn keep_purging(self: &Arc<Self>) {
-        let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
-        let mut sweeps: Vec<Sweep> = PartitionId::all().flat_map(lanes).collect();
-        let mut load = JournalLoad::default();
-        let failures = &self.handoff.cleanup_failures;
-
-        loop {
-            load.sample(self.store.journal().durable(), SteadyTime::now());
-            let view = self.control.view();
-            let wall_ms = WallTime::now().as_millis();
-            let steady_ms = SteadyTime::now().as_millis();
-            let is_space_short = self.store.is_short_of_space()
-                || self
-                    .cluster
-                    .live()
-                    .into_iter()
-                    .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
-
-            // Each lane gets one page per iteration, so a backlog in one lane delays no other.
-            let mut has_worked = false;
-            for sweep in &mut sweeps {
-                sweep.include(
-                    self.store
-                        .summaries()
-                        .due()
-                        .take_earliest(sweep.partition, sweep.lane),
-                );
-                if is_space_short {
-                    sweep.hurry(steady_ms);
-                }
-                if !sweep.is_due(wall_ms, steady_ms) {
-                    continue;
-                }
-
-                // A purge that waits for an absent member does not count as failing, because that
-                // member has its own alarm.
-                let job = CleanupJob::Purge(sweep.partition, sweep.lane);
-                if !self.leads_purges(&view, sweep.partition) {
-                    failures.clear(job);
-                    continue;
-                }
-
-                has_worked = true;
-                let Some(batch) = self.sweep_page(sweep).await else {
-                    sweep.page_failed(SteadyTime::now().as_millis());
-                    failures.record(job, SteadyTime::now());
-                    continue;
-                };
-                failures.clear(job);
-
-                load.sample(self.store.journal().durable(), SteadyTime::now());
-                if batch > 0 && load.is_high {
-                    tokio::time::sleep(pause_after(batch)).await;
-                }
-            }
-
-            if !has_worked {
-                tick::next(PURGE_TICK).await;
-            }
-        }
-    }
-
     /// Whether this node may start a purge now: it is the first owner, and all members are up. Just
     /// after a start, no tombstone counts as due.
     fn leads_purges(&self, view: &View, partition: PartitionId) -> bool {
@@ -292,7 +222,8 @@ impl Repair {
                 {
                     Ok(()) => purged = Some(tombstones.into_iter().map(|(key, _)| key).collect()),
                     Err(error) => {
-                        tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time")
+                        tracing::warn!(%partition, %error, "tombstones could not be removed; they go another time");
+                        ringfort_runtime::worker::record_error(&error);
                     }
                 },
                 Some(Effect::RequestRemoval {
@@ -597,5 +528,80 @@ impl Repair {
         });
         count(&self.counts.purged, removed.await?);
         Ok(())
+    }
+}
+
+#[derive(Default)]
+pub struct Purges {
+    sweeps: Vec<Sweep>,
+    load: JournalLoad,
+}
+
+impl Worker<Purges> for Repair {
+    const NAME: &str = "tombstones";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, purges: &mut Purges) -> Wake {
+        let Purges { sweeps, load } = purges;
+        if sweeps.is_empty() {
+            let lanes = |partition| sweep::Lane::ALL.map(|lane| Sweep::new(partition, lane));
+            sweeps.extend(PartitionId::all().flat_map(lanes));
+        }
+        let failures = &self.handoff.cleanup_failures;
+
+        load.sample(self.store.journal().durable(), SteadyTime::now());
+        let view = self.control.view();
+        let wall_ms = WallTime::now().as_millis();
+        let steady_ms = SteadyTime::now().as_millis();
+        let is_space_short = self.store.is_short_of_space()
+            || self
+                .cluster
+                .live()
+                .into_iter()
+                .any(|node| self.cluster.has_alarm(node, Code::DiskFull));
+
+        // Each lane gets one page per iteration, so a backlog in one lane delays no other.
+        let mut has_worked = false;
+        for sweep in sweeps {
+            sweep.include(
+                self.store
+                    .summaries()
+                    .due()
+                    .take_earliest(sweep.partition, sweep.lane),
+            );
+            if is_space_short {
+                sweep.hurry(steady_ms);
+            }
+            if !sweep.is_due(wall_ms, steady_ms) {
+                continue;
+            }
+
+            // A purge that waits for an absent member does not count as failing, because that
+            // member has its own alarm.
+            let job = CleanupJob::Purge(sweep.partition, sweep.lane);
+            if !self.leads_purges(&view, sweep.partition) {
+                failures.clear(job);
+                continue;
+            }
+
+            has_worked = true;
+            let Some(batch) = self.sweep_page(sweep).await else {
+                sweep.page_failed(SteadyTime::now().as_millis());
+                failures.record(job, SteadyTime::now());
+                continue;
+            };
+            failures.clear(job);
+
+            load.sample(self.store.journal().durable(), SteadyTime::now());
+            if batch > 0 && load.is_high {
+                tokio::time::sleep(pause_after(batch)).await;
+            }
+        }
+
+        if has_worked {
+            Wake::Now
+        } else {
+            Wake::Tick(PURGE_TICK)
+        }
     }
 }

@@ -14,6 +14,7 @@ use crate::diagnostics::last::LastMinutes;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
+use ringfort_base::tasks::Kind;
 use ringfort_base::units;
 use ringfort_diagnostics::inside::last_minutes::PeerRecords;
 use ringfort_diagnostics::inside::{Inside, TaskView};
@@ -121,9 +122,10 @@ impl RuntimeView {
             .sum()
     }
 
-    fn tasks(&self, kinds: &[&str]) -> Vec<&TaskView> {
+    /// The tasks that run as long as the node does, or else the others.
+    fn tasks(&self, is_permanent: bool) -> Vec<&TaskView> {
         let all = self.inside.iter().flat_map(|inside| &inside.tasks);
-        all.filter(|task| kinds.contains(&task.kind.as_str()))
+        all.filter(|task| matches!(task.kind, Kind::Kept | Kind::Vital) == is_permanent)
             .collect()
     }
 }
@@ -150,11 +152,7 @@ fn name_of(node: &Node, id: NodeId) -> String {
 /// Requests a machine's report and waits for it, so that the page is complete without JavaScript.
 async fn fetch_view(node: &Node, id: NodeId) -> Result<RuntimeView, Refused> {
     if !node.control.state().members.contains_key(&id) {
-        return Err(Problem::from(NodeError::NotFound {
-            what: "node",
-            name: id.to_string(),
-        })
-        .into());
+        return Err(Problem::from(NodeError::not_found("node", id)).into());
     }
 
     let response = node.introspection.report_of(id).await;
@@ -186,12 +184,7 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 
 pub async fn show_details(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let id_text = MEMBER_PARAM.extract(&uri)?;
-    let not_found = || {
-        Problem::from(NodeError::NotFound {
-            what: "node",
-            name: id_text.clone(),
-        })
-    };
+    let not_found = || Problem::from(NodeError::not_found("node", &id_text));
     let id = id_text
         .parse()
         .map(NodeId)

@@ -140,13 +140,7 @@ pub fn find(node: &Node, id: &str) -> Result<MemberView, Problem> {
         .list()
         .into_iter()
         .find(|member| member.id.to_string() == id);
-    found.ok_or_else(|| {
-        NodeError::NotFound {
-            what: "machine",
-            name: id.to_owned(),
-        }
-        .into()
-    })
+    found.ok_or_else(|| NodeError::not_found("machine", id).into())
 }
 
 fn view(node: &Node, member: MemberView) -> MemberDetails {

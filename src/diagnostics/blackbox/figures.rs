@@ -21,8 +21,8 @@ use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::drill::spare;
-use ringfort_runtime::error::NodeError;
-use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT};
+use ringfort_runtime::telemetry::{Counts, OPERATION_COUNT};
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{procfs, worker};
 use ringfort_store::log_file::{Bounds, Writer};
 
@@ -41,8 +41,6 @@ const BOUNDS: Bounds = Bounds {
     segment_bytes: FIGURES_SEGMENT_BYTES,
     total_bytes: FIGURES_LOG_BYTES,
 };
-
-const WRITING_FIGURES: &str = "writing the figures";
 
 /// The request kinds, in the order of their counters.
 const RATES: [Figure; OPERATION_COUNT] = [
@@ -77,53 +75,6 @@ struct FiguresLog {
 }
 
 impl BlackBox {
-    /// Takes a sample every `SAMPLE_INTERVAL` until the node stops.
-    pub async fn run_figures(self: Arc<Self>) {
-        if self.logs().is_none() {
-            return;
-        }
-
-        let mut before = self.snapshot_counters();
-        let mut log = None;
-        loop {
-            let lag = tokio::select! {
-                () = self.closing.begun() => return,
-                lag = measure_lag(SAMPLE_INTERVAL) => lag,
-            };
-            if spare::skips_blackbox() {
-                continue;
-            }
-
-            let now = self.snapshot_counters();
-            let mut figures = self.figures_since(&before, &now);
-            figures.insert(Figure::Lag, lag.as_secs_f64() * 1000.0);
-            before = now;
-
-            let node = self.cluster.who.node;
-            let dir = self.blackbox_dir().join(FIGURES_DIR);
-            let open_log = log.take();
-            let sample = FigureSample {
-                stamp: Stamp(self.cluster.stamp()),
-                figures,
-            };
-            let written = worker::block(WRITING_FIGURES, move || {
-                append_sample(open_log, dir, node, sample).map_err(|source| NodeError::Io {
-                    doing: WRITING_FIGURES,
-                    source,
-                })
-            });
-            match written.await {
-                Ok(written) => {
-                    log = Some(written);
-                    self.wake_sender();
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "the figures of the last seconds are not on disk")
-                }
-            }
-        }
-    }
-
     fn snapshot_counters(&self) -> CounterSnapshot {
         let syncs = self
             .store
@@ -176,13 +127,7 @@ impl BlackBox {
         let lines_max = usize::try_from(lines_max)
             .map_or(LOG_PAGE_LINES_MAX, |lines| lines.min(LOG_PAGE_LINES_MAX));
 
-        let read = worker::block("reading a log", move || {
-            let tail = logs::reader(dir).tail(lines_max);
-            tail.map_err(|source| NodeError::Io {
-                doing: "reading a log",
-                source,
-            })
-        });
+        let read = worker::block_io("reading a log", move || logs::reader(dir).tail(lines_max));
         read.await.map_or(DiagnosisResponse::Nothing, |lines| {
             DiagnosisResponse::LogTail(
                 lines
@@ -216,36 +161,20 @@ fn figures_between(before: &CounterSnapshot, now: &CounterSnapshot) -> BTreeMap<
         .as_secs_f64()
         .max(0.001);
     let per_second = |count: u64| count as f64 / seconds;
-    let responses_in_class = |class: usize| {
-        let pairs = before.operations.iter().zip(&now.operations);
-        let class_count = |counts: &Counts| counts.classes.get(class).copied().unwrap_or_default();
-        pairs
-            .map(|(before, now)| class_count(now).saturating_sub(class_count(before)))
-            .sum::<u64>()
-    };
+    let pairs = now.operations.iter().zip(&before.operations);
+    let counts = Vec::from_iter(pairs.map(|(now, before)| now.since(before)));
 
-    let all_responses = |counts: &Counts| counts.classes.iter().sum::<u64>();
-    let pairs = before.operations.iter().zip(&now.operations);
-    let rates = pairs
-        .map(|(before, now)| per_second(all_responses(now).saturating_sub(all_responses(before))));
+    let rates = counts.iter().map(|counts| per_second(counts.total()));
     let mut figures: BTreeMap<Figure, f64> = RATES.into_iter().zip(rates).collect();
-    // The classes at the indexes 3 and 4 are the statuses 4xx and 5xx.
-    figures.insert(Figure::Refused, per_second(responses_in_class(3)));
-    figures.insert(Figure::Failed, per_second(responses_in_class(4)));
+    let [refused, failed] = [Counts::refused, Counts::failed].map(|of| counts.iter().map(of).sum());
+    figures.insert(Figure::Refused, per_second(refused));
+    figures.insert(Figure::Failed, per_second(failed));
 
     for (operation, figure, percent) in LATENCIES {
-        let (Some(before), Some(now)) = (
-            before.operations.get(operation),
-            now.operations.get(operation),
-        ) else {
-            continue;
-        };
-        let mut latency = [0; LATENCY_BUCKETS];
-        let pairs = before.latency.iter().zip(&now.latency);
-        for (count, (before, now)) in latency.iter_mut().zip(pairs) {
-            *count = now.saturating_sub(*before);
-        }
-        figures.extend(quantile_us(&latency, percent).map(|us| (figure, us as f64)));
+        let latency_us = counts
+            .get(operation)
+            .and_then(|counts| quantile_us(&counts.latency, percent));
+        figures.extend(latency_us.map(|us| (figure, us as f64)));
     }
 
     let syncs: Vec<u64> = before
@@ -312,21 +241,76 @@ fn open(dir: PathBuf) -> io::Result<FiguresLog> {
     })
 }
 
+#[derive(Default)]
+pub struct FigureSampling {
+    before: Option<CounterSnapshot>,
+    /// The runtime's largest lag since `before`.
+    lag: Duration,
+    log: Option<FiguresLog>,
+}
+
+impl Worker<FigureSampling> for BlackBox {
+    const NAME: &str = "figures";
+    const STOP: Stop = Stop::AtClose;
+
+    async fn work(self: &Arc<Self>, sampling: &mut FigureSampling) -> Wake {
+        if self.logs().is_none() {
+            return Wake::Never;
+        }
+        if spare::skips_blackbox() {
+            return Wake::Signal;
+        }
+
+        let now = self.snapshot_counters();
+        let figures = sampling
+            .before
+            .take()
+            .map(|before| self.figures_since(&before, &now));
+        sampling.before = Some(now);
+        let Some(mut figures) = figures else {
+            return Wake::Signal;
+        };
+        figures.insert(Figure::Lag, sampling.lag.as_secs_f64() * 1000.0);
+
+        let node = self.cluster.who.node;
+        let dir = self.blackbox_dir().join(FIGURES_DIR);
+        let log = sampling.log.take();
+        let sample = FigureSample {
+            stamp: Stamp(self.cluster.stamp()),
+            figures,
+        };
+        let append = move || append_sample(log, dir, node, sample);
+        match worker::block_io("writing the figures", append).await {
+            Ok(log) => {
+                sampling.log = Some(log);
+                self.wake_sender();
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the figures of the last seconds are not on disk");
+                worker::record_error(&error);
+            }
+        }
+        Wake::Signal
+    }
+
+    async fn signal(&self, sampling: &mut FigureSampling) {
+        sampling.lag = measure_lag(SAMPLE_INTERVAL).await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use super::{
-        CounterSnapshot, LATENCY_BUCKETS, OPERATION_COUNT, append_sample, figures_between,
-    };
+    use super::{CounterSnapshot, OPERATION_COUNT, append_sample, figures_between};
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
     use ringfort_observe::figures::{Figure, FigureSample};
     use ringfort_observe::logline::Record;
     use ringfort_proto::diagnostics::stamp::Stamp;
-    use ringfort_runtime::telemetry::Counts;
+    use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS};
 
     #[test]
     fn figures_cover_the_time_between_two_snapshots() {

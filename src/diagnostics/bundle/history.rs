@@ -53,9 +53,7 @@ impl Bundles {
     pub async fn history(&self) -> Vec<Step> {
         let path = self.disk.dir().join(UNAUDITED_FILE);
         let doing = "reading who got bundles";
-        let reading = worker::block(doing, move || {
-            read(&path).map_err(|source| NodeError::Io { doing, source })
-        });
+        let reading = worker::block_io(doing, move || read(&path));
         let mut steps = tokio::time::timeout(TIMEOUT, reading)
             .await
             .ok()
@@ -142,12 +140,12 @@ impl Bundles {
             // Clear the flag first. If the file cannot be rewritten, the same step must not enter
             // the audit log repeatedly.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
-            let mut steps = read(&path).map_err(|source| NodeError::Io { doing, source })?;
+            let mut steps = read(&path).map_err(NodeError::io(doing))?;
             if let Some(audited) = audited
                 && steps.contains(&audited)
             {
                 steps.retain(|step| *step != audited);
-                write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
+                write(&path, &steps).map_err(NodeError::io(doing))?;
             }
 
             this.may_have_unaudited
@@ -179,11 +177,10 @@ impl Bundles {
 
         let this = self.clone();
         let doing = "noting who got a bundle";
-        let writing = worker::block(doing, move || {
+        let writing = worker::block_io(doing, move || {
             let _guard = this.history_lock.lock();
             this.may_have_unaudited.store(true, Ordering::Relaxed);
             append(&this.disk.dir().join(UNAUDITED_FILE), step)
-                .map_err(|source| NodeError::Io { doing, source })
         });
         let _already_logged = tokio::time::timeout(TIMEOUT, writing).await;
     }

@@ -13,7 +13,6 @@ use ringfort_observe::logline::Record;
 use ringfort_observe::timeline::Entry;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 /// How long a starting node waits for its supervisor to report how the previous run ended: a few
@@ -24,13 +23,7 @@ impl Timeline {
     /// Describes how this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
-        let reading = worker::block("reading the timeline", move || {
-            let last = logs::reader(dir).tail(1);
-            last.map_err(|source| NodeError::Io {
-                doing: "reading the timeline",
-                source,
-            })
-        });
+        let reading = worker::block_io("reading the timeline", move || logs::reader(dir).tail(1));
         let lines = reading.await.unwrap_or_default();
         let last = lines
             .last()

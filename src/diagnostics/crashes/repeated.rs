@@ -8,7 +8,6 @@ use crate::crashes::CrashReports;
 use ringfort_base::time;
 use ringfort_observe::crash::repeats::RepeatCounter;
 use ringfort_observe::crash::{CrashId, Report};
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::crashes::Crashes;
 
@@ -70,9 +69,8 @@ impl CrashReports {
         for (id, unsaved, count, last_ms) in due {
             let (crashes, report_id) = (self.crash_files(), id.clone());
             let doing = "counting the repeats of a crash";
-            let saving = worker::block(doing, move || {
+            let saving = worker::block_io(doing, move || {
                 save(&crashes, &report_id, unsaved, count, last_ms)
-                    .map_err(|source| NodeError::Io { doing, source })
             });
 
             match saving.await {

@@ -118,12 +118,8 @@ impl CrashReports {
     /// does not grow with their number.
     pub async fn local_reports_since(&self, since_ms: u64) -> Vec<Short> {
         let (files, doing) = (self.crash_files(), "listing crash reports");
-        let list = move || {
-            files
-                .made_since(since_ms)
-                .map_err(|source| NodeError::Io { doing, source })
-        };
-        let listed = worker::block(doing, list).await;
+        let list = move || files.made_since(since_ms);
+        let listed = worker::block_io(doing, list).await;
         listed
             .inspect_err(|error| tracing::warn!(%error, "the verdict may lack a crash"))
             .unwrap_or_default()
@@ -214,10 +210,7 @@ impl CrashReports {
     /// Returns a whole report from any node that stores it. Fails with [`NodeError::NotFound`] if
     /// no node that responds has it.
     pub async fn report(&self, id: &str) -> Result<Report, NodeError> {
-        let missing = || NodeError::NotFound {
-            what: "crash report",
-            name: id.to_owned(),
-        };
+        let missing = || NodeError::not_found("crash report", id);
         let id = CrashId::parse(id).ok_or_else(missing)?;
 
         let mut responses = vec![Ok(self.find_crash(id.as_str()).await)];

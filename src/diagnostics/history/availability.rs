@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::schema;
 use ringfort_base::time::{self, BootTime};
-use ringfort_base::{schema, tick};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -29,9 +29,9 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::{Wake, Worker};
 
 const TICK: Duration = Duration::from_secs(1);
 /// A longer gap between two checks means that the process was frozen or asleep and observed
@@ -52,7 +52,6 @@ pub struct Availability {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     sinks: Arc<SinkService>,
-    stopping: Stopping,
     record: Arc<HistoryFile<Record>>,
     is_up: AtomicBool,
     cached: Mutex<Option<(Instant, AvailabilityView)>>,
@@ -123,45 +122,9 @@ impl Availability {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
             sinks,
-            stopping: runtime.stopping.clone(),
             record,
             is_up: AtomicBool::new(false),
             cached: Mutex::default(),
-        }
-    }
-
-    /// Checks the availability every second and saves the record, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut last_check = None;
-        let mut last_save = time::mono();
-        loop {
-            let boot_time = BootTime::now();
-            let now_ms = self.cluster.time_ms();
-            let cause = self.outage_cause();
-
-            let was_watching = last_check.replace(boot_time).is_some_and(|previous| {
-                boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
-            });
-            self.is_up.store(cause.is_none(), Ordering::Relaxed);
-            let since = if was_watching {
-                SinceLastCheck::Running
-            } else {
-                SinceLastCheck::Stopped
-            };
-            let is_new =
-                !dates::is_too_early(now_ms) && self.record.lock().observe(now_ms, since, cause);
-
-            if self.stopping.has_begun() {
-                return self.record.save().await;
-            }
-            if (is_new || last_save.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
-                last_save = time::mono();
-            }
-
-            tokio::select! {
-                () = self.stopping.begun() => {}
-                () = tick::next(TICK) => {}
-            }
         }
     }
 
@@ -301,5 +264,48 @@ impl Subsystem for Availability {
         Some(BundlePart::of_all_machines("availability", async {
             json!(self.view().await)
         }))
+    }
+}
+
+#[derive(Default)]
+pub struct AvailabilityChecks {
+    checked_at: Option<BootTime>,
+    saved_at: Option<Instant>,
+}
+
+/// Checks the availability every second, and saves the record.
+impl Worker<AvailabilityChecks> for Availability {
+    const NAME: &str = "availability";
+
+    async fn work(self: &Arc<Self>, progress: &mut AvailabilityChecks) -> Wake {
+        let boot_time = BootTime::now();
+        let now_ms = self.cluster.time_ms();
+        let cause = self.outage_cause();
+
+        let was_watching = progress
+            .checked_at
+            .replace(boot_time)
+            .is_some_and(|previous| {
+                boot_time.since(previous) <= Duration::from_millis(CHECK_GAP_MS_MAX)
+            });
+        self.is_up.store(cause.is_none(), Ordering::Relaxed);
+        let since = if was_watching {
+            SinceLastCheck::Running
+        } else {
+            SinceLastCheck::Stopped
+        };
+        let is_new =
+            !dates::is_too_early(now_ms) && self.record.lock().observe(now_ms, since, cause);
+
+        let saved_at = progress.saved_at.get_or_insert_with(time::mono);
+        if (is_new || saved_at.elapsed() >= SAVE_EVERY) && self.record.spawn_save() {
+            *saved_at = time::mono();
+        }
+        Wake::Tick(TICK)
+    }
+
+    async fn finish(self: &Arc<Self>, progress: &mut AvailabilityChecks) {
+        self.work(progress).await;
+        self.record.save().await;
     }
 }

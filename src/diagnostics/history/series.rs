@@ -24,8 +24,8 @@ use ringfort_proto::diagnostics::dates;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS, OPERATION_COUNT, Telemetry};
+use ringfort_runtime::telemetry::{Counts, OPERATION_COUNT, Telemetry};
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
 
 /// The number of five-second samples. They cover fifteen minutes and take about 35 KiB.
@@ -158,19 +158,13 @@ impl OperationSample {
     }
 
     fn between(from: &Counts, to: &Counts) -> Self {
-        let mut latency = [0; LATENCY_BUCKETS];
-        for (bucket, (from, to)) in latency.iter_mut().zip(from.latency.iter().zip(&to.latency)) {
-            *bucket = to.saturating_sub(*from);
-        }
-
-        let total = |counts: &Counts| counts.classes.iter().sum::<u64>();
-        let failed = |counts: &Counts| counts.classes.last().copied().unwrap_or(0);
+        let counts = to.since(from);
         let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Self {
-            count: saturating_u32(total(to).saturating_sub(total(from))),
-            failed: saturating_u32(failed(to).saturating_sub(failed(from))),
-            p50_us: quantile_us(&latency, 50).map(saturating_u32),
-            p99_us: quantile_us(&latency, 99).map(saturating_u32),
+            count: saturating_u32(counts.total()),
+            failed: saturating_u32(counts.failed()),
+            p50_us: quantile_us(&counts.latency, 50).map(saturating_u32),
+            p99_us: quantile_us(&counts.latency, 99).map(saturating_u32),
         }
     }
 }
@@ -438,7 +432,6 @@ pub struct History {
 pub struct Sampler {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
-    stopping: Stopping,
     store: Arc<DiskStore>,
     telemetry: Arc<Telemetry>,
     handoff: Arc<Handoff>,
@@ -454,7 +447,6 @@ impl Sampler {
         Self {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             telemetry: runtime.telemetry.clone(),
             handoff,
@@ -485,38 +477,6 @@ impl Sampler {
         self.sample_counter.subscribe()
     }
 
-    /// Takes samples as long as the process runs.
-    pub async fn run(self: Arc<Self>) {
-        let mut interval = tokio::time::interval(SAMPLE_EVERY);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut tasks_sampled_at: Option<Instant> = None;
-        let mut saved_at = time::mono();
-        let mut has_saved_at_stop = false;
-        loop {
-            let is_stopping = tokio::select! {
-                _at = interval.tick() => false,
-                () = self.stopping.begun(), if !has_saved_at_stop => true,
-            };
-
-            if saved_at.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
-                saved_at = time::mono();
-            }
-            if is_stopping {
-                has_saved_at_stop = true;
-                self.series.save().await;
-            }
-
-            if tasks_sampled_at.is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY) {
-                tasks_sampled_at = Some(time::mono());
-                tasks::sample();
-            }
-            let now = self.counters();
-            self.series.lock().add(now);
-            self.publish_load_report();
-            self.sample_counter.send_modify(|count| *count += 1);
-        }
-    }
-
     fn counters(&self) -> Counters {
         let stats = self.store.journal().stats();
         Counters {
@@ -532,6 +492,40 @@ impl Sampler {
                 .space()
                 .map(|space| space.free + self.disk.reclaimable()),
         }
+    }
+}
+
+#[derive(Default)]
+pub struct SamplingTimes {
+    saved_at: Option<Instant>,
+    tasks_sampled_at: Option<Instant>,
+}
+
+impl Worker<SamplingTimes> for Sampler {
+    const NAME: &str = "history";
+
+    async fn work(self: &Arc<Self>, times: &mut SamplingTimes) -> Wake {
+        let saved_at = times.saved_at.get_or_insert_with(time::mono);
+        if saved_at.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
+            *saved_at = time::mono();
+        }
+        if times
+            .tasks_sampled_at
+            .is_none_or(|at| at.elapsed() >= TASK_SAMPLE_EVERY)
+        {
+            times.tasks_sampled_at = Some(time::mono());
+            tasks::sample();
+        }
+
+        let now = self.counters();
+        self.series.lock().add(now);
+        self.publish_load_report();
+        self.sample_counter.send_modify(|count| *count += 1);
+        Wake::After(SAMPLE_EVERY)
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut SamplingTimes) {
+        self.series.save().await;
     }
 }
 

@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use crate::crashes::CrashReports;
 use crate::history::{HistoryFile, Stored};
 use crate::timeline::Timeline;
+use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_base::{sort, tick};
 use ringfort_observe::outcomes::history::{History, PARTS, STEP_S};
 use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
@@ -28,8 +28,8 @@ use ringfort_runtime::cluster::queries::Unanswered;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes::Outcomes;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystems;
+use ringfort_runtime::worker::{Wake, Worker};
 
 /// The number of steps between two saves. A crash may lose these five minutes.
 const SAVE_EVERY_STEPS: u64 = 30;
@@ -47,7 +47,6 @@ pub struct Trends {
     control: Arc<Control>,
     permits: Arc<Permits>,
     outcomes: Arc<Outcomes>,
-    stopping: Stopping,
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     crash_reports: Arc<CrashReports>,
@@ -93,7 +92,6 @@ impl Trends {
             control: runtime.control.clone(),
             permits: runtime.permits.clone(),
             outcomes: runtime.outcomes.clone(),
-            stopping: runtime.stopping.clone(),
             subsystems,
             timeline,
             crash_reports,
@@ -102,58 +100,6 @@ impl Trends {
             comparison_lock: tokio::sync::Mutex::default(),
             cache: Mutex::default(),
         }
-    }
-
-    /// Adds the outcomes of each step to the history, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        const STEP_MS: u64 = STEP_S * 1000;
-        let mut phase_ms = None;
-        for tick_count in 1_u64.. {
-            // A stop ends the step early, so that its outcomes are saved too.
-            let is_last = tokio::select! {
-                () = tick::next(Duration::from_secs(STEP_S)) => false,
-                () = self.stopping.begun() => true,
-            };
-
-            // Round relative to the first tick, so that a late tick still gets its own step.
-            let now_ms = SteadyTime::now().as_millis();
-            let step = (now_ms - *phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
-
-            let sums = Vec::from_iter(self.outcomes.take());
-            // Round up, so that a step with any outcomes never has a duration of zero.
-            let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
-            self.durations.lock().add(
-                step,
-                sums.iter()
-                    .map(|(series, sum)| (series.clone(), in_ms(sum.took))),
-            );
-
-            let mut samples =
-                Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
-            samples.extend(
-                self.subsystems
-                    .iter()
-                    .flat_map(|subsystem| subsystem.levels()),
-            );
-            samples.push((
-                Series::new("connections", ("", ""), "open", Measure::Level),
-                self.permits.connections_now() as u64,
-            ));
-            self.history.lock().add(step, samples);
-            self.cache.lock().handle_step();
-            if is_last {
-                break;
-            }
-
-            if tick_count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
-                self.outcomes.extremes.begin_period();
-            }
-            if tick_count.is_multiple_of(SAVE_EVERY_STEPS) {
-                self.history.spawn_save();
-                self.durations.spawn_save();
-            }
-        }
-        tokio::join!(self.history.save(), self.durations.save());
     }
 
     /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and
@@ -246,5 +192,65 @@ impl Trends {
             }
         }
         text
+    }
+}
+
+#[derive(Default)]
+pub struct StepCount {
+    count: u64,
+    /// The offset of the first tick within its step.
+    phase_ms: Option<u64>,
+}
+
+/// Adds the outcomes of each step to the history.
+impl Worker<StepCount> for Trends {
+    const NAME: &str = "outcomes";
+    const START: Wake = Wake::Tick(Duration::from_secs(STEP_S));
+
+    async fn work(self: &Arc<Self>, steps: &mut StepCount) -> Wake {
+        const STEP_MS: u64 = STEP_S * 1000;
+
+        // Round relative to the first tick, so that a late tick still gets its own step.
+        let now_ms = SteadyTime::now().as_millis();
+        let step =
+            (now_ms - *steps.phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
+
+        let sums = Vec::from_iter(self.outcomes.take());
+        // Round up, so that a step with any outcomes never has a duration of zero.
+        let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
+        self.durations.lock().add(
+            step,
+            sums.iter()
+                .map(|(series, sum)| (series.clone(), in_ms(sum.took))),
+        );
+
+        let mut samples = Vec::from_iter(sums.into_iter().map(|(series, sum)| (series, sum.count)));
+        samples.extend(
+            self.subsystems
+                .iter()
+                .flat_map(|subsystem| subsystem.levels()),
+        );
+        samples.push((
+            Series::new("connections", ("", ""), "open", Measure::Level),
+            self.permits.connections_now() as u64,
+        ));
+        self.history.lock().add(step, samples);
+        self.cache.lock().handle_step();
+
+        steps.count += 1;
+        if steps.count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
+            self.outcomes.extremes.begin_period();
+        }
+        if steps.count.is_multiple_of(SAVE_EVERY_STEPS) {
+            self.history.spawn_save();
+            self.durations.spawn_save();
+        }
+        Wake::Tick(Duration::from_secs(STEP_S))
+    }
+
+    async fn finish(self: &Arc<Self>, steps: &mut StepCount) {
+        // A stop ends the step early, so that its outcomes are saved too.
+        self.work(steps).await;
+        tokio::join!(self.history.save(), self.durations.save());
     }
 }

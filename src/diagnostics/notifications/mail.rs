@@ -35,7 +35,7 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::settings::mail::{MailError, MailOptions, one_line};
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 
 mod digests;
@@ -90,7 +90,7 @@ const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 const HEADER_BYTES: usize = 16 * 1024;
 
 /// What this machine has already mailed, and when the periodic mails are due.
-struct MailState {
+pub struct MailState {
     alarms: BTreeSet<Key>,
     digests: Digests,
     ledger: MailLedger,
@@ -105,7 +105,6 @@ pub struct Mailer {
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) control: Arc<Control>,
     pub(crate) disk: Arc<DataDisk>,
-    pub(crate) stopping: Stopping,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) availability: Arc<Availability>,
     pub(crate) alarms: Arc<Alarms>,
@@ -131,7 +130,6 @@ impl Mailer {
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
             disk: runtime.disk.clone(),
-            stopping: runtime.stopping.clone(),
             outbox,
             availability,
             alarms,
@@ -266,56 +264,6 @@ impl Mailer {
             .retain(|_, (_, id)| self.bundles.get(id).is_ok());
     }
 
-    /// Mails alarms and sends queued mail until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let mut settings = self.configuration.watch();
-        let directory = self.outbox.directory.clone();
-        if settings
-            .wait_for(|settings| settings.mail.is_some())
-            .await
-            .is_err()
-        {
-            return;
-        }
-
-        let ledger = worker::block("looking for mail", move || Ok(MailLedger::read(&directory)))
-            .await
-            .unwrap_or_default();
-        let mut state = MailState {
-            alarms: BTreeSet::new(),
-            digests: Digests::load(&ledger),
-            ledger,
-            crashes_due: time::mono(),
-            week: week_of(WallTime::now().as_millis()),
-        };
-
-        while !self.stopping.has_begun() {
-            let options = settings.borrow_and_update().mail.clone();
-            match &options {
-                Some(options) => {
-                    self.write_digests(options, &mut state).await;
-                    if !options.to.is_empty() {
-                        self.write_mails(options, &mut state).await;
-                    }
-                    let sending = self.outbox.send(
-                        options,
-                        self.clock.time_to_remove(),
-                        self.cluster.works_for_cluster(),
-                    );
-                    self.record_refused_bundles(sending.await).await;
-                }
-                None => self.outbox.clear_failures(),
-            }
-
-            tokio::select! {
-              () = self.stopping.begun() => {}
-              () = self.outbox.wake.notified() => {}
-              Ok(()) = settings.changed() => {}
-              () = tokio::time::sleep(TICK) => {}
-            }
-        }
-    }
-
     async fn write_digests(
         &self,
         options: &MailOptions,
@@ -355,12 +303,14 @@ impl Mailer {
         let before = ledger.clone();
         if let Err(error) = self.mail_alarms(options, alarms, ledger).await {
             tracing::warn!(%error, "an alarm could not be mailed");
+            worker::record_error(&error);
         }
 
         if time::mono() >= *crashes_due {
             *crashes_due = time::mono() + CRASHES_EVERY;
             if let Err(error) = self.mail_crashes(options, ledger).await {
                 tracing::warn!(%error, "a crash could not be mailed");
+                worker::record_error(&error);
             }
         }
         if *ledger != before {
@@ -374,6 +324,7 @@ impl Mailer {
             && let Err(error) = self.mail_week(options).await
         {
             tracing::warn!(%error, "the weekly mail could not be written");
+            worker::record_error(&error);
         }
     }
 
@@ -507,12 +458,8 @@ impl Mailer {
     async fn save_ledger(&self, ledger: MailLedger) {
         let directory = self.outbox.directory.clone();
         let doing = "noting what was mailed";
-        let writing = move || {
-            ledger
-                .write(&directory)
-                .map_err(|source| NodeError::Io { doing, source })
-        };
-        if let Err(error) = worker::block(doing, writing).await {
+        let writing = move || ledger.write(&directory);
+        if let Err(error) = worker::block_io(doing, writing).await {
             tracing::warn!(%error, "a mail may come again after a restart");
         }
     }
@@ -621,6 +568,49 @@ fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, SendError> {
         .map_err(|_bytes| SendError::Encoding)?;
     let binary = ContentType::parse("application/octet-stream")?;
     Ok(Attachment::new(one_line(name)).body(body, binary))
+}
+
+/// Mails alarms and sends queued mail.
+impl Worker<Option<MailState>> for Mailer {
+    const NAME: &str = "mail";
+
+    async fn work(self: &Arc<Self>, progress: &mut Option<MailState>) -> Wake {
+        let settings = self.configuration.now();
+        let Some(options) = &settings.mail else {
+            self.outbox.clear_failures();
+            return Wake::SettingsChange;
+        };
+        let Some(state) = progress else {
+            let directory = self.outbox.directory.clone();
+            let ledger =
+                worker::block("looking for mail", move || Ok(MailLedger::read(&directory)));
+            let ledger = ledger.await.unwrap_or_default();
+            *progress = Some(MailState {
+                alarms: BTreeSet::new(),
+                digests: Digests::load(&ledger),
+                ledger,
+                crashes_due: time::mono(),
+                week: week_of(WallTime::now().as_millis()),
+            });
+            return Wake::Now;
+        };
+
+        self.write_digests(options, state).await;
+        if !options.to.is_empty() {
+            self.write_mails(options, state).await;
+        }
+        let sending = self.outbox.send(
+            options,
+            self.clock.time_to_remove(),
+            self.cluster.works_for_cluster(),
+        );
+        self.record_refused_bundles(sending.await).await;
+        Wake::SettingsChangeOrTick(TICK)
+    }
+
+    async fn signal(&self, _: &mut Option<MailState>) {
+        self.outbox.wake.notified().await;
+    }
 }
 
 #[cfg(test)]

@@ -24,9 +24,10 @@ use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Telemetry;
+use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The root of all objects. It lies in net-snmp's experimental subtree (`netSnmpPlaypen`), under
 /// the product's port number.
@@ -161,7 +162,6 @@ impl Subsystem for SnmpFailure {
 /// Handles the requests of the machine's `snmpd`.
 pub struct SnmpAgent {
     configuration: Arc<Configuration>,
-    stopping: Stopping,
     telemetry: Arc<Telemetry>,
     snmp_failure: Arc<SnmpFailure>,
     membership: Arc<Membership>,
@@ -179,47 +179,11 @@ impl SnmpAgent {
     ) -> Self {
         Self {
             configuration: runtime.configuration.clone(),
-            stopping: runtime.stopping.clone(),
             telemetry: runtime.telemetry.clone(),
             snmp_failure,
             membership,
             alarms,
             status,
-        }
-    }
-
-    /// Handles the requests of `snmpd` and sends it alarms as traps, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        // `reported` starts empty, so that alarms that exist at the start become traps too.
-        let mut settings = self.configuration.watch();
-        let mut reported = BTreeSet::new();
-        while !self.stopping.has_begun() {
-            let master = settings.borrow_and_update().snmp.clone();
-            *self.snmp_failure.0.lock() = None;
-
-            let serve = async {
-                let Some(master) = &master else {
-                    return std::future::pending().await;
-                };
-                loop {
-                    let why = self
-                        .run_session(master, &mut reported)
-                        .await
-                        .err()
-                        .map(|source| MasterError::new(master, source).to_string());
-                    let previous = std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
-                    if previous != why {
-                        tracing::warn!(why, "snmpd is not reached");
-                    }
-                    tokio::time::sleep(RECONNECT_DELAY).await;
-                }
-            };
-
-            tokio::select! {
-              () = serve => {}
-              _changed = async { settings.wait_for(|settings| settings.snmp != master).await.is_ok() } => {}
-              () = self.stopping.begun() => {}
-            }
         }
     }
 
@@ -443,6 +407,42 @@ async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u
         .read_exact(message.get_mut(HEADER_BYTES..).unwrap_or_default())
         .await?;
     Ok(message)
+}
+
+/// Handles the requests of `snmpd`, and sends it alarms as traps. The progress is the reported alarms.
+/// It starts empty, so that alarms that exist at the start become traps too.
+impl Worker<BTreeSet<Key>> for SnmpAgent {
+    const NAME: &str = "snmp";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, reported: &mut BTreeSet<Key>) -> Wake {
+        let mut settings = self.configuration.watch();
+        let master = settings.borrow_and_update().snmp.clone();
+        *self.snmp_failure.0.lock() = None;
+        let Some(address) = &master else {
+            return Wake::SettingsChange;
+        };
+
+        let serve = async {
+            loop {
+                let failure = self.run_session(address, reported).await.err();
+                let why = failure.map(|source| MasterError::new(address, source).to_string());
+                if let Some(why) = &why {
+                    worker::record_error(why);
+                }
+                let previous = std::mem::replace(&mut *self.snmp_failure.0.lock(), why.clone());
+                if previous != why {
+                    tracing::warn!(why, "snmpd is not reached");
+                }
+                tokio::time::sleep(RECONNECT_DELAY).await;
+            }
+        };
+        tokio::select! {
+            () = serve => {}
+            _changed = async { settings.wait_for(|it| it.snmp != master).await.is_ok() } => {}
+        }
+        Wake::Now
+    }
 }
 
 #[cfg(test)]

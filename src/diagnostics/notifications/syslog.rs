@@ -23,10 +23,10 @@ use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain, Log};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_proto::control::State;
 use ringfort_runtime::control::Control;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, SyslogServer};
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 use transport::{
@@ -143,23 +143,6 @@ impl Syslog {
         }
     }
 
-    /// Sends messages whenever a server is configured. `alarms` is not passed to the constructor,
-    /// because the alarms depend on this subsystem.
-    pub async fn run(self: Arc<Self>, alarms: Arc<Alarms>) {
-        let mut settings = self.configuration.watch();
-        while let Ok(Some(server)) = settings
-            .wait_for(|settings| settings.syslog.is_some())
-            .await
-            .map(|settings| settings.syslog.clone())
-        {
-            tokio::select! {
-                () = Box::pin(self.send_until_replaced(&server)) => {}
-                () = self.queue_alarm_changes(&alarms) => {}
-            }
-            *self.failure.lock() = None;
-        }
-    }
-
     /// Queues a message for each alarm of this machine that is raised or cleared.
     async fn queue_alarm_changes(&self, alarms: &Alarms) {
         let mut reported = BTreeMap::<Key, Alarm>::new();
@@ -251,7 +234,10 @@ impl Syslog {
                 return;
             }
 
-            let failure = result.err().map(|error| error.to_string());
+            let failure = result
+                .inspect_err(|error| worker::record_error(error))
+                .err()
+                .map(|error| error.to_string());
             let was_failing =
                 std::mem::replace(&mut *self.failure.lock(), failure.clone()).is_some();
             match failure {
@@ -433,11 +419,8 @@ impl Syslog {
             text += &format!("\n{} {}", sessions.seq, codec::hex(&sessions.hash));
         }
 
-        let write = move || {
-            data_dir::write_whole(&path, text.as_bytes())
-                .map_err(|source| NodeError::Io { doing, source })
-        };
-        if let Err(error) = worker::block(doing, write).await {
+        let write = move || data_dir::write_whole(&path, text.as_bytes());
+        if let Err(error) = worker::block_io(doing, write).await {
             tracing::warn!(%error, "syslog may get some entries again after a restart");
         }
     }
@@ -471,6 +454,29 @@ impl Subsystem for Syslog {
             )
         };
         self.failure.lock().iter().map(finding).collect()
+    }
+}
+
+/// Sends messages whenever a server is configured. [`Syslog`] cannot hold the alarms itself, because
+/// they depend on it.
+pub struct SyslogSender(pub Arc<Syslog>, pub Arc<Alarms>);
+
+impl Worker for SyslogSender {
+    const NAME: &str = "syslog";
+    const STOP: Stop = Stop::Never;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let Self(syslog, alarms) = &**self;
+        let Some(server) = syslog.configuration.now().syslog.clone() else {
+            return Wake::SettingsChange;
+        };
+
+        tokio::select! {
+            () = Box::pin(syslog.send_until_replaced(&server)) => {}
+            () = syslog.queue_alarm_changes(alarms) => {}
+        }
+        *syslog.failure.lock() = None;
+        Wake::Now
     }
 }
 

@@ -93,10 +93,7 @@ impl Rescue {
 
     /// Returns the bundle with this id. Only the latest bundle is kept.
     pub fn bundle(&self, id: &str) -> Result<Arc<Bundle>, NodeError> {
-        let missing = || NodeError::NotFound {
-            what: "bundle",
-            name: id.to_owned(),
-        };
+        let missing = || NodeError::not_found("bundle", id);
         self.0
             .bundle
             .lock()

@@ -143,10 +143,7 @@ impl DataLocation {
     pub fn go_back(&self) -> Result<String, NodeError> {
         let previous = slots::fall_back(&self.data, "an operator took this machine back");
         let refusal = "this machine has no previous release to go back to; nothing was changed";
-        let previous = previous.map_err(|source| NodeError::Io {
-            doing: "choosing the previous release",
-            source,
-        })?;
+        let previous = previous.map_err(NodeError::io("choosing the previous release"))?;
         previous.ok_or_else(|| NodeError::Unsuitable(refusal.to_owned()))
     }
 
@@ -222,10 +219,7 @@ impl DataLocation {
 
     /// Returns the matching reports on this machine, including copies of those of other nodes.
     pub(super) fn crashes(&self, query: &CrashQuery) -> Result<CrashesView, NodeError> {
-        let failed = |source| NodeError::Io {
-            doing: "looking through crash reports",
-            source,
-        };
+        let failed = NodeError::io("looking through crash reports");
         let filter = Filter::new(&query.search).map_err(|error| failed(io::Error::other(error)))?;
         let deadline = Some(time::mono() + CRASH_SEARCH_BUDGET);
         let found = Crashes::of(&self.data)

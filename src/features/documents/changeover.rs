@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::timeout;
-
 use super::{CLOCK_POLL_MS, DocumentService};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
@@ -14,81 +12,17 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::documents::Served;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
-    pub async fn run(self: Arc<Self>) {
-        tokio::select! {
-            _ = Box::pin(async { tokio::join!(self.keep_saving_served(), self.keep_sealing_and_archiving()) }) => {}
-            () = self.stopping.begun() => {}
-        }
-    }
-
-    /// Saves each version switch to this node's disk. Unlike sealing, this sends no command to the
-    /// control group.
-    async fn keep_saving_served(&self) {
-        let mut control_changes = self.control.watch_index();
-        let mut on_disk = *self.served.lock();
-        loop {
-            let documents = self.documents();
-            let now_ms = self.settled_now_ms(&documents).await;
-
-            let served = *self.served.lock();
-            if served != on_disk {
-                on_disk = served;
-                if let Err(error) = self.save_served(served).await {
-                    tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
-                }
-            }
-
-            let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
-            let wait = if is_staged {
-                Duration::from_millis(CLOCK_POLL_MS)
-            } else {
-                Duration::MAX
-            };
-            let _changed_or_timed_out = timeout(wait, control_changes.changed()).await;
-        }
-    }
-
     async fn save_served(&self, served: Served) -> Result<(), NodeError> {
         const ACTIVITY: &str = "noting the versions of documents";
         let dir = self.data_dir.clone();
-        let write = move || {
-            ringfort_store::documents::write(&dir, served).map_err(|source| NodeError::Io {
-                doing: ACTIVITY,
-                source,
-            })
-        };
-        worker::block(ACTIVITY, write).await
-    }
-
-    /// Seals each version switch and archives old bodies. Only the leader of the control group does
-    /// this, to avoid duplicate commands.
-    async fn keep_sealing_and_archiving(&self) {
-        let mut control_changes = self.control.watch_index();
-        loop {
-            let documents = self.documents();
-            if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {
-                let _never_closed = control_changes.changed().await;
-                continue;
-            }
-
-            if self.control.group.leadership().is_some() {
-                let first_unsealed_ms = documents.unsealed().min();
-                if let Some(from_ms) = first_unsealed_ms
-                    && from_ms <= self.cluster.time_ms()
-                {
-                    self.seal(from_ms).await;
-                }
-                if let Err(error) = self.archive().await {
-                    tracing::debug!(%error, "old versions of documents are archived later");
-                }
-            }
-            let _changed_or_timed_out = timeout(RETRY_DELAY, control_changes.changed()).await;
-        }
+        let write = move || ringfort_store::documents::write(&dir, served);
+        worker::block_io(ACTIVITY, write).await
     }
 
     /// Moves the bodies of old versions from the control state into the internal bucket.
@@ -127,5 +61,62 @@ impl DocumentService {
                 .await?;
         }
         Ok(())
+    }
+}
+
+/// Saves each version switch to this node's disk. Unlike sealing, this sends no command to the
+/// control group.
+impl Worker<Option<Served>> for DocumentService {
+    const NAME: &str = "documents";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, on_disk: &mut Option<Served>) -> Wake {
+        let on_disk = on_disk.get_or_insert_with(|| *self.served.lock());
+        let documents = self.documents();
+        let now_ms = self.settled_now_ms(&documents).await;
+
+        let served = *self.served.lock();
+        if served != *on_disk {
+            *on_disk = served;
+            if let Err(error) = self.save_served(served).await {
+                tracing::warn!(%error, "after a restart with a wrong clock this machine may serve an older version");
+                worker::record_error(&error);
+            }
+        }
+
+        let is_staged = documents.unsealed().any(|from_ms| from_ms > now_ms);
+        if is_staged {
+            Wake::ControlChangeOrTick(Duration::from_millis(CLOCK_POLL_MS))
+        } else {
+            Wake::ControlChange
+        }
+    }
+}
+
+/// Seals each version switch and archives old bodies. Only the leader of the control group does this,
+/// to avoid duplicate commands.
+impl Worker for DocumentService {
+    const NAME: &str = "document archive";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        let documents = self.documents();
+        if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {
+            return Wake::ControlChange;
+        }
+
+        if self.control.group.leadership().is_some() {
+            let first_unsealed_ms = documents.unsealed().min();
+            if let Some(from_ms) = first_unsealed_ms
+                && from_ms <= self.cluster.time_ms()
+            {
+                self.seal(from_ms).await;
+            }
+            if let Err(error) = self.archive().await {
+                tracing::debug!(%error, "old versions of documents are archived later");
+                worker::record_error(&error);
+            }
+        }
+        Wake::ControlChangeOrTick(RETRY_DELAY)
     }
 }

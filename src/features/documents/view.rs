@@ -12,7 +12,6 @@ use similar::TextDiff;
 use super::{DocumentService, check_read};
 use ringfort_base::api_enum;
 use ringfort_base::{schema, sort};
-use ringfort_observe::shared;
 use ringfort_proto::documents::{Content, Document, Version};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
@@ -334,18 +333,6 @@ impl Subsystem for DocumentService {
                 .map(|_| "the routing table cannot be read");
             json!({ "documents": current, "staged": staged, "routes": Vec::from_iter(routes), "failure": failure })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Documents,
-            name: "documents",
-            kind: shared::Kind::Consensus,
-            what: "The versions of each document and of the routing table, with the bodies of current and staged ones.",
-            why: "Every node must give the same answer to what was in force at a moment.",
-            stops: "New versions, and final answers about the latest past.",
-            goes_on: "Reading documents, routing, and changing over to a staged version.",
-        })
     }
 }
 

@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use super::Files;
 use ringfort_base::backoff::doubled_ms;
 use ringfort_base::id::BucketId;
-use ringfort_base::{tick, time};
+use ringfort_base::time;
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::index::chunks::collect::DiskSpace;
 use ringfort_store::partition::chunks::Collected;
 
@@ -41,86 +42,6 @@ fn backoff(failures: u64) -> Duration {
 }
 
 impl Files {
-    /// Runs garbage collections until the node stops.
-    pub async fn run_collector(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = Box::pin(self.keep_collecting()) => {}
-        }
-    }
-
-    async fn keep_collecting(&self) {
-        let mut control_changes = self.control.watch_index();
-        let mut retries = BTreeMap::<BucketId, Retry>::new();
-        let mut is_low_on_space = false;
-
-        loop {
-            let chunk_buckets = self.buckets_outside_tree();
-            let mut due = self.register_and_find_due(chunk_buckets.clone()).await;
-            due.extend(retries.keys());
-            due.retain(|bucket| {
-                retries
-                    .get(bucket)
-                    .is_none_or(|retry| retry.at <= time::mono())
-            });
-
-            // When disk space becomes low, collect every bucket, because even a little garbage is
-            // now worth freeing.
-            let was_low_on_space = is_low_on_space;
-            is_low_on_space = self.store.is_short_of_space();
-            if is_low_on_space && !was_low_on_space {
-                due.extend(&chunk_buckets);
-            }
-
-            for bucket in due {
-                let began = time::mono();
-                let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
-                let failures = match self.collect(bucket).await {
-                    Ok(true) => continue,
-                    Ok(false) => 0,
-                    Err(error) => {
-                        tracing::warn!(%error, "the space of deleted chunks was not freed");
-                        earlier_failures + 1
-                    }
-                };
-
-                let cooldown = if is_low_on_space {
-                    Duration::ZERO
-                } else {
-                    began.elapsed() * RETRY_FACTOR
-                };
-                retries.insert(
-                    bucket,
-                    Retry {
-                        at: time::mono() + backoff(failures) + cooldown,
-                        failures,
-                    },
-                );
-            }
-
-            let failures = retries
-                .values()
-                .map(|retry| retry.failures)
-                .max()
-                .unwrap_or(0);
-            self.health
-                .failed_collections
-                .store(failures, Ordering::Relaxed);
-
-            let needs_polling =
-                !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
-            let changed = async {
-                while self.buckets_outside_tree() == chunk_buckets {
-                    let _never_closed = control_changes.changed().await;
-                }
-            };
-            tokio::select! {
-                () = changed => {}
-                () = tick::next(TICK), if needs_polling => {}
-            }
-        }
-    }
-
     /// The buckets whose chunks are stored outside the LSM tree.
     fn buckets_outside_tree(&self) -> BTreeSet<BucketId> {
         self.all_buckets()
@@ -167,6 +88,93 @@ impl Files {
                 Collected::All => return Ok(true),
                 Collected::Partly => return Ok(false),
             }
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct Collections {
+    chunk_buckets: BTreeSet<BucketId>,
+    retries: BTreeMap<BucketId, Retry>,
+    was_low_on_space: bool,
+}
+
+impl Worker<Collections> for Files {
+    const NAME: &str = "chunks";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, collections: &mut Collections) -> Wake {
+        let Collections {
+            chunk_buckets,
+            retries,
+            was_low_on_space,
+        } = collections;
+        *chunk_buckets = self.buckets_outside_tree();
+        let mut due = self.register_and_find_due(chunk_buckets.clone()).await;
+        due.extend(retries.keys());
+        due.retain(|bucket| {
+            retries
+                .get(bucket)
+                .is_none_or(|retry| retry.at <= time::mono())
+        });
+
+        // When disk space becomes low, collect every bucket, because even a little garbage is
+        // now worth freeing.
+        let is_low_on_space = self.store.is_short_of_space();
+        let was_low_on_space = std::mem::replace(was_low_on_space, is_low_on_space);
+        if is_low_on_space && !was_low_on_space {
+            due.extend(&*chunk_buckets);
+        }
+
+        for bucket in due {
+            let began = time::mono();
+            let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
+            let failures = match self.collect(bucket).await {
+                Ok(true) => continue,
+                Ok(false) => 0,
+                Err(error) => {
+                    tracing::warn!(%error, "the space of deleted chunks was not freed");
+                    worker::record_error(&error);
+                    earlier_failures + 1
+                }
+            };
+
+            let cooldown = if is_low_on_space {
+                Duration::ZERO
+            } else {
+                began.elapsed() * RETRY_FACTOR
+            };
+            retries.insert(
+                bucket,
+                Retry {
+                    at: time::mono() + backoff(failures) + cooldown,
+                    failures,
+                },
+            );
+        }
+
+        let failures = retries
+            .values()
+            .map(|retry| retry.failures)
+            .max()
+            .unwrap_or(0);
+        self.health
+            .failed_collections
+            .store(failures, Ordering::Relaxed);
+
+        let needs_polling =
+            !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
+        if needs_polling {
+            Wake::Tick(TICK)
+        } else {
+            Wake::Signal
+        }
+    }
+
+    async fn signal(&self, collections: &mut Collections) {
+        let mut control_changes = self.control.watch_index();
+        while self.buckets_outside_tree() == collections.chunk_buckets {
+            let _never_closed = control_changes.changed().await;
         }
     }
 }

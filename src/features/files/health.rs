@@ -62,6 +62,7 @@ impl Health {
             return self.failed_sweeps.store(0, Ordering::Relaxed);
         };
         tracing::warn!(%error, "the space of old uploads was not freed");
+        ringfort_runtime::worker::record_error(&error);
         self.failed_sweeps.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -14,7 +14,7 @@ use futures_util::{TryStreamExt, stream};
 
 use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, decode_stored_row};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::{tick, time};
+use ringfort_base::time;
 use ringfort_proto::files::{Chunk, Edit, Extent};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -23,6 +23,7 @@ use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 const TICK: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL_MS: u64 = 60_000;
@@ -40,7 +41,10 @@ const PENDING_DELETIONS_MAX: usize = 1024;
 
 /// State that carries over between sweeps, for each bucket and partition.
 #[derive(Default)]
-struct SweepProgress {
+pub struct SweepProgress {
+    swept_ms: Option<u64>,
+    /// When the last orphan search began.
+    searched_ms: u64,
     /// The Merkle root at which the partition had no upload that could expire. It is skipped until
     /// the root changes.
     clean: BTreeMap<(BucketId, PartitionId), u64>,
@@ -58,55 +62,6 @@ struct PartitionScan {
 }
 
 impl Files {
-    /// Sweeps until the node stops.
-    pub async fn run_sweeper(self: Arc<Self>) {
-        tokio::select! {
-            () = self.stopping.begun() => {}
-            () = Box::pin(self.keep_sweeping()) => {}
-        }
-    }
-
-    async fn keep_sweeping(self: &Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        let mut swept_ms = self.cluster.time_ms();
-        let mut searched_ms = 0;
-        let mut progress = SweepProgress::default();
-        loop {
-            while self.all_buckets().is_empty() {
-                self.health.clear_problems();
-                let _never_closed = control_changes.changed().await;
-            }
-
-            tick::next(TICK).await;
-            let now_ms = self.cluster.time_ms();
-            if now_ms.abs_diff(swept_ms) < SWEEP_INTERVAL_MS
-                || self.cluster.time().is_none()
-                || !self.cluster.is_serving()
-            {
-                continue;
-            }
-
-            swept_ms = now_ms;
-            self.retry_deletions().await;
-            if self.health.has_orphans.swap(false, Ordering::Relaxed) {
-                searched_ms = 0;
-            }
-            if now_ms.abs_diff(searched_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
-                searched_ms = now_ms;
-                progress.clean.clear();
-                for bucket in self.all_buckets() {
-                    progress
-                        .unsearched
-                        .extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
-                }
-            }
-
-            let swept = self.sweep(&mut progress).await;
-            self.health.record_sweep(swept);
-            self.recheck_damage().await;
-        }
-    }
-
     pub(super) fn all_buckets(&self) -> Vec<Arc<FileBucket>> {
         let state = self.control.state();
         let buckets = state
@@ -394,5 +349,45 @@ impl Files {
             .deleted_chunks
             .fetch_add(count, Ordering::Relaxed);
         Ok(())
+    }
+}
+
+impl Worker<SweepProgress> for Files {
+    const NAME: &str = "files";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, progress: &mut SweepProgress) -> Wake {
+        let now_ms = self.cluster.time_ms();
+        let swept_ms = progress.swept_ms.get_or_insert(now_ms);
+        if self.all_buckets().is_empty() {
+            self.health.clear_problems();
+            return Wake::ControlChange;
+        }
+        if now_ms.abs_diff(*swept_ms) < SWEEP_INTERVAL_MS
+            || self.cluster.time().is_none()
+            || !self.cluster.is_serving()
+        {
+            return Wake::Tick(TICK);
+        }
+
+        *swept_ms = now_ms;
+        self.retry_deletions().await;
+        if self.health.has_orphans.swap(false, Ordering::Relaxed) {
+            progress.searched_ms = 0;
+        }
+        if now_ms.abs_diff(progress.searched_ms) >= ORPHAN_SEARCH_INTERVAL_MS {
+            progress.searched_ms = now_ms;
+            progress.clean.clear();
+            for bucket in self.all_buckets() {
+                progress
+                    .unsearched
+                    .extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
+            }
+        }
+
+        let swept = self.sweep(progress).await;
+        self.health.record_sweep(swept);
+        self.recheck_damage().await;
+        Wake::Tick(TICK)
     }
 }

@@ -94,10 +94,7 @@ impl Files {
         self.disk.check_space()?;
         let permit = Some(self.permits.enter_upload(caller)?);
 
-        let id = UploadId(rng::u128().map_err(|source| NodeError::Io {
-            doing: "asking for randomness",
-            source,
-        })?);
+        let id = UploadId(rng::u128().map_err(NodeError::io("asking for randomness"))?);
         let extent = Extent {
             upload: id,
             chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)),

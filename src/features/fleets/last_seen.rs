@@ -32,8 +32,9 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::queries::{DIAGNOSIS_TIMEOUT, Unanswered, answer};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
+use std::time::Instant;
 use table::{Contact, ContactTable, DEVICES_MAX, Refusal, Sample};
 
 /// The most ids that one search returns.
@@ -50,7 +51,6 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub struct LastSeen {
     cluster: Arc<Cluster>,
     control: Arc<Control>,
-    stopping: Stopping,
     path: PathBuf,
     /// To avoid a deadlock, this lock is always taken before that of `table`.
     removals: Mutex<Removals>,
@@ -97,7 +97,6 @@ impl LastSeen {
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
-            stopping: runtime.stopping.clone(),
             path,
             // The next save makes the removals permanent, and so lets their devices return.
             has_changed: removals.needs_save().into(),
@@ -358,35 +357,6 @@ impl LastSeen {
         )
     }
 
-    /// Loads the table, and then saves it periodically until the node stops. Errors are only
-    /// logged, because the table only serves diagnosis.
-    pub async fn run(self: Arc<Self>) {
-        self.run_blocking("loading the device contacts", Self::load)
-            .await;
-
-        let mut aged_at = time::mono();
-        while !self.stopping.has_begun() {
-            let interval =
-                SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
-            tokio::select! {
-                () = tokio::time::sleep(interval) => {}
-                () = self.stopping.begun() => {}
-                () = self.wait_for_fleet_removal() => {}
-            }
-
-            if aged_at.elapsed() >= DAY {
-                aged_at += DAY;
-                self.run_blocking("ageing the device contacts", Self::age)
-                    .await;
-            }
-            // Saving drops the rows of a removed fleet, from memory and from the disk.
-            if self.has_changed.swap(false, Ordering::Relaxed) || self.has_removed_fleet() {
-                self.run_blocking("saving the device contacts", Self::save)
-                    .await;
-            }
-        }
-    }
-
     /// Waits until a fleet is removed. A state that has not caught up after a start only lacks
     /// fleets, and removes none.
     async fn wait_for_fleet_removal(&self) {
@@ -411,12 +381,9 @@ impl LastSeen {
         work: fn(&Self) -> io::Result<()>,
     ) {
         let this = Arc::clone(self);
-        if let Err(error) = worker::block(doing, move || {
-            work(&this).map_err(|source| NodeError::Io { doing, source })
-        })
-        .await
-        {
+        if let Err(error) = worker::block_io(doing, move || work(&this)).await {
             tracing::warn!(%error, "the list of devices may be incomplete after a restart");
+            worker::record_error(&error);
         }
     }
 
@@ -541,4 +508,42 @@ fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool 
         None => true,
     };
     has_activity && (!search.only_refused || contact.refusal.is_some())
+}
+
+/// Loads the table, and then saves it periodically. An error stops nothing, because the table only
+/// serves diagnosis.
+impl Worker<Option<Instant>> for LastSeen {
+    const NAME: &str = "device contacts";
+
+    async fn work(self: &Arc<Self>, aged_at: &mut Option<Instant>) -> Wake {
+        match aged_at {
+            None => {
+                *aged_at = Some(time::mono());
+                self.run_blocking("loading the device contacts", Self::load)
+                    .await;
+            }
+            Some(aged_at) => {
+                if aged_at.elapsed() >= DAY {
+                    *aged_at += DAY;
+                    self.run_blocking("ageing the device contacts", Self::age)
+                        .await;
+                }
+                // Saving drops the rows of a removed fleet, from memory and from the disk.
+                if self.has_changed.swap(false, Ordering::Relaxed) || self.has_removed_fleet() {
+                    self.run_blocking("saving the device contacts", Self::save)
+                        .await;
+                }
+            }
+        }
+        let for_rows = Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S);
+        Wake::After(SAVE_INTERVAL_MIN.max(for_rows))
+    }
+
+    async fn signal(&self, _: &mut Option<Instant>) {
+        self.wait_for_fleet_removal().await;
+    }
+
+    async fn finish(self: &Arc<Self>, aged_at: &mut Option<Instant>) {
+        self.work(aged_at).await;
+    }
 }

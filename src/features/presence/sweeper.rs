@@ -66,6 +66,7 @@ impl Presence {
         // Log with exponential backoff, because the alarms about quorums and disks name the cause.
         if (self.failures.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two() {
             tracing::warn!(%error, "presence is out of date; it tries again");
+            worker::record_error(&error);
         }
     }
 

@@ -11,7 +11,6 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
-use ringfort_observe::shared;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::entry::HOUR_MS;
 use ringfort_proto::change_log::request::{Backlog, SinkRequest, SinkResponse, Status};
@@ -422,17 +421,5 @@ impl Subsystem for SinkService {
             };
             json!({ "sinks": self.views(false).await.into_iter().map(sink).collect::<Vec<_>>() })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Sinks,
-            name: "sinks",
-            kind: shared::Kind::Consensus,
-            what: "The definition of each sink, and the buckets whose changes it gets.",
-            why: "Every machine must log the same changes for the same sinks.",
-            stops: "Changing sinks.",
-            goes_on: "Logging changes, and delivering them.",
-        })
     }
 }

@@ -20,6 +20,7 @@ use ringfort_proto::change_log::progress::Progress;
 use ringfort_proto::kv::bucket::LOG_BIT;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -40,43 +41,6 @@ const NEARLY_FULL_PERCENT: u64 = 80;
 const RESCAN_AFTER: Duration = Duration::from_secs(5);
 
 impl SinkService {
-    /// Runs the background work of sinks whenever the cluster has one, until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let started = SteadyTime::now();
-
-        loop {
-            let work = async {
-                self.until_sinks(true).await;
-                let repairs = self.store.damage().repairs();
-                self.load(started).await;
-                tokio::select! {
-                    () = self.until_sinks(false) => {}
-                    _never = async {
-                        let outboxes = async { tokio::join!(self.outboxes.keep_scanning(), self.outboxes.keep_logging_leftovers()) };
-                        let disk = async { tokio::join!(self.keep_swept(), self.rescan_after_repairs(repairs)) };
-                        tokio::join!(self.keep_arranged(started), self.keep_saved(), disk, self.keep_pushing(), self.keep_copying(), outboxes)
-                    } => {}
-                }
-            };
-            tokio::select! {
-                () = work => {}
-                () = self.stopping.begun() => return drop(timeout(SAVE_EVERY, self.save()).await),
-            }
-
-            self.is_loaded.store(false, Ordering::Release);
-            self.store.log_events().switch(false);
-            self.keys.set_full_logs(BTreeSet::new());
-            (*self.backlog(), *self.status.lock(), *self.errors.lock()) = Default::default();
-        }
-    }
-
-    async fn until_sinks(&self, exist: bool) {
-        let mut control_changes = self.control.watch_index();
-        while self.control.view().logs.is_empty() == exist
-            && control_changes.changed().await.is_ok()
-        {}
-    }
-
     /// Loads the backlog from the disk. Entries that become durable meanwhile arrive as log events.
     async fn load(self: &Arc<Self>, started: SteadyTime) {
         self.store.log_events().switch(true);
@@ -86,7 +50,8 @@ impl SinkService {
             match worker::block("reading the change logs", move || service.scan()).await {
                 Ok(()) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
+                    tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here");
+                    worker::record_error(&error);
                 }
             }
 
@@ -112,7 +77,8 @@ impl SinkService {
             match worker::block("reading the change logs", move || service.scan()).await {
                 Ok(()) => seen = repairs,
                 Err(error) => {
-                    tracing::warn!(%error, "the change logs cannot be read after their repair")
+                    tracing::warn!(%error, "the change logs cannot be read after their repair");
+                    worker::record_error(&error);
                 }
             }
         }
@@ -423,5 +389,49 @@ impl SinkService {
             }
         }
         Ok(())
+    }
+}
+
+/// Runs the background work of sinks. A round lasts as long as the cluster has one.
+impl Worker<Option<SteadyTime>> for SinkService {
+    const NAME: &str = "sinks";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, started: &mut Option<SteadyTime>) -> Wake {
+        let started = *started.get_or_insert_with(SteadyTime::now);
+        let mut control_changes = self.control.watch_index();
+        let has_sinks = || !self.control.view().logs.is_empty();
+        if !has_sinks() {
+            return Wake::ControlChange;
+        }
+
+        let repairs = self.store.damage().repairs();
+        self.load(started).await;
+        let work = async {
+            tokio::join!(
+                self.keep_arranged(started),
+                self.keep_saved(),
+                self.keep_swept(),
+                self.rescan_after_repairs(repairs),
+                self.keep_pushing(),
+                self.keep_copying(),
+                self.outboxes.keep_scanning(),
+                self.outboxes.keep_logging_leftovers(),
+            )
+        };
+        tokio::select! {
+            () = async { while has_sinks() && control_changes.changed().await.is_ok() {} } => {}
+            _never = Box::pin(work) => {}
+        }
+
+        self.is_loaded.store(false, Ordering::Release);
+        self.store.log_events().switch(false);
+        self.keys.set_full_logs(BTreeSet::new());
+        (*self.backlog(), *self.status.lock(), *self.errors.lock()) = Default::default();
+        Wake::Now
+    }
+
+    async fn finish(self: &Arc<Self>, _: &mut Option<SteadyTime>) {
+        drop(timeout(SAVE_EVERY, self.save()).await);
     }
 }

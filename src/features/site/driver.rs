@@ -17,6 +17,8 @@ use ringfort_proto::control::Command;
 use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
 use ringfort_proto::site::{Dial, Link, SiteCommand};
 use ringfort_runtime::random::draw;
+use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a node checks whether it is the driver.
@@ -25,32 +27,6 @@ const RETRY_FIRST: Duration = Duration::from_millis(200);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
-    pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.watch_index();
-        while !self.stopping.has_begun() {
-            control_changes.mark_unchanged();
-            let link = self.driven_link();
-            let is_linked = self.control.state().site_link().is_some();
-            let drive = async {
-                match link.as_ref().and_then(|link| Some((link, link.dial()?))) {
-                    Some((link, dial)) => Box::pin(self.drive(link, dial)).await,
-                    None if is_linked => sleep(TICK).await,
-                    None => drop(control_changes.changed().await),
-                }
-            };
-            let changed = async {
-                while link.is_some() && self.driven_link() == link {
-                    sleep(TICK).await;
-                }
-            };
-            tokio::select! {
-                () = drive => {}
-                () = changed, if link.is_some() => {}
-                () = self.stopping.begun() => {}
-            }
-        }
-    }
-
     /// Returns the link if this site makes the calls and this node is to drive them.
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
@@ -102,7 +78,10 @@ impl SiteService {
                 .or_else(|| flow.stuck_reason());
             match outcome {
                 Ok(()) => backoff.reset(),
-                Err(_) => sleep(backoff.wait(draw()).max(flow.retry_after())).await,
+                Err(error) => {
+                    worker::record_error(&error);
+                    sleep(backoff.wait(draw()).max(flow.retry_after())).await;
+                }
             }
         }
     }
@@ -196,5 +175,32 @@ impl SiteService {
             let _may_fail = line.call(Call::Grant(comparison.clone())).await;
             last = Some(comparison);
         }
+    }
+}
+
+/// Drives the link to the second site, if that falls to this machine.
+impl Worker for SiteService {
+    const NAME: &str = "site";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        if self.control.state().site_link().is_none() {
+            return Wake::ControlChange;
+        }
+        let link = self.driven_link();
+        let Some((driven, dial)) = link.as_ref().and_then(|link| Some((link, link.dial()?))) else {
+            return Wake::After(TICK);
+        };
+
+        let changed = async {
+            while self.driven_link() == link {
+                sleep(TICK).await;
+            }
+        };
+        tokio::select! {
+            () = Box::pin(self.drive(driven, dial)) => {}
+            () = changed => {}
+        }
+        Wake::Now
     }
 }

@@ -16,7 +16,6 @@ use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_observe::shared;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::change_log::sink::SITE;
@@ -394,17 +393,5 @@ impl Subsystem for SiteService {
             });
             json!({ "link": link })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Site,
-            name: "site",
-            kind: shared::Kind::Consensus,
-            what: "The link to a second site, or the invite for one.",
-            why: "All machines must agree on which buckets are linked.",
-            stops: "Linking and unlinking.",
-            goes_on: "Sending and receiving changes.",
-        })
     }
 }

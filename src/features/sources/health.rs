@@ -8,7 +8,6 @@ use crate::sources::Sources;
 use crate::sources::view::{SourceRunView, SourceView};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::shared;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
@@ -164,17 +163,5 @@ impl Subsystem for Sources {
             };
             json!({ "sources": self.views(RUNS_KEPT, false).into_iter().map(source).collect::<Vec<_>>() })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Sources,
-            name: "sources",
-            kind: shared::Kind::Consensus,
-            what: "The definition of each source, and what its last runs found.",
-            why: "Any machine must be able to make the next run.",
-            stops: "Changing sources, and their runs.",
-            goes_on: "Reading what was imported.",
-        })
     }
 }

@@ -491,10 +491,7 @@ impl Attempt<'_> {
 
 async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     const DOING: &str = "reading the file of a source";
-    let failed = |source| NodeError::Io {
-        doing: DOING,
-        source,
-    };
+    let failed = NodeError::io(DOING);
     let file = file.try_clone().map_err(failed)?;
     ringfort_runtime::worker::block(DOING, move || {
         ringfort_transfer::import::is_unicode_text(&file).map_err(failed)

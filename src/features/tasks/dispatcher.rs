@@ -217,10 +217,7 @@ impl File {
             let mut local = file.state.borrow().clone();
             change(&mut local)?;
             if local.tasks != file.state.borrow().tasks {
-                store::tasks::write(&dir, &local).map_err(|source| NodeError::Io {
-                    doing: DOING,
-                    source,
-                })?;
+                store::tasks::write(&dir, &local).map_err(NodeError::io(DOING))?;
             }
 
             file.state.send_replace(local);

@@ -8,7 +8,6 @@ use crate::task_view::RunView;
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::shared;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::definition::On;
@@ -144,17 +143,5 @@ impl Subsystem for TaskService {
 
             json!({ "tasks": tasks })
         }))
-    }
-
-    fn shared_state(&self) -> Option<shared::Piece> {
-        Some(shared::Piece {
-            id: shared::Id::Tasks,
-            name: "tasks",
-            kind: shared::Kind::Consensus,
-            what: "The definition of each task, its last tick, its fence, who runs it, and its latest runs.",
-            why: "Two nodes that disagree about who runs a task would both run it.",
-            stops: "New runs, and the commands of `ringfort alone` when their lease ends.",
-            goes_on: "Tasks that run on each machine.",
-        })
     }
 }

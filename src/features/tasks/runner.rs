@@ -26,6 +26,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 /// The longest pause of a node whose program refuses connections.
 const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -47,36 +48,6 @@ enum NotCalled {
 }
 
 impl TaskService {
-    /// Runs until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        let cluster = &self.shared;
-        let local = &self.local;
-        let work = async {
-            if !local.tasks().is_used() {
-                cluster.wait_until(Tasks::is_used).await;
-            }
-
-            while !self.cluster.knows_time() {
-                sleep(TASK_POLL).await;
-            }
-
-            let poll = async {
-                loop {
-                    cluster
-                        .poll(self.cluster.time_ms(), |name| self.is_held(name))
-                        .await;
-
-                    sleep(TASK_POLL).await;
-                }
-            };
-            Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_ledgers()) }).await;
-        };
-        tokio::select! {
-            () = work => {}
-            () = self.stopping.begun() => {}
-        }
-    }
-
     /// Takes no more tries, and gives the calls that are under way a moment to end. A call that is
     /// cut off is made again elsewhere.
     pub async fn finish_calls(&self) {
@@ -363,5 +334,33 @@ impl TaskService {
                 format!("{status}: {text}")
             },
         )
+    }
+}
+
+impl Worker for TaskService {
+    const NAME: &str = "tasks";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        if !self.local.tasks().is_used() && !self.shared.tasks().is_used() {
+            return Wake::Signal;
+        }
+        while !self.cluster.knows_time() {
+            sleep(TASK_POLL).await;
+        }
+
+        let poll = async {
+            loop {
+                let is_held = |name: &str| self.is_held(name);
+                self.shared.poll(self.cluster.time_ms(), is_held).await;
+                sleep(TASK_POLL).await;
+            }
+        };
+        Box::pin(async { tokio::join!(poll, self.keep_runners(), self.keep_ledgers()) }).await;
+        Wake::Never
+    }
+
+    async fn signal(&self, _: &mut ()) {
+        self.shared.wait_until(Tasks::is_used).await;
     }
 }

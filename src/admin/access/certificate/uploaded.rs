@@ -156,10 +156,7 @@ impl Uploads {
 
         let path = self.path.clone();
         let doing = "storing the certificate";
-        worker::block(doing, move || {
-            change(&path).map_err(|source| NodeError::Io { doing, source })
-        })
-        .await?;
+        worker::block_io(doing, move || change(&path)).await?;
 
         self.configuration
             .reload(Reload::Certificate)

@@ -12,6 +12,7 @@ use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::throttle::{Key, Rule, Throttle};
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::worker::{Wake, Worker};
 
 /// Failures per account and address before waits begin. They allow for typing mistakes.
 const SIGN_IN_FREE_PER_ACCOUNT: u32 = 5;
@@ -231,7 +232,8 @@ impl Access {
             {
                 Ok(()) => self.guard.lock().mark_recorded(failed.as_ref(), count),
                 Err(error) => {
-                    tracing::warn!(%error, "the audit could not be told of failed sign-ins")
+                    tracing::warn!(%error, "the audit could not be told of failed sign-ins");
+                    ringfort_runtime::worker::record_error(&error);
                 }
             }
         }
@@ -240,15 +242,15 @@ impl Access {
     fn steady_ms(&self) -> u64 {
         time::millis(time::mono().saturating_duration_since(self.cluster.started))
     }
+}
 
-    /// Writes pending failures to the audit log until the node stops.
-    pub async fn run(self: Arc<Self>) {
-        while tokio::time::timeout(AUDIT_CHECK_EVERY, self.stopping.begun())
-            .await
-            .is_err()
-        {
-            self.audit_failures().await;
-        }
+/// Writes failed sign-ins to the audit log.
+impl Worker for Access {
+    const NAME: &str = "sign-ins";
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        self.audit_failures().await;
+        Wake::After(AUDIT_CHECK_EVERY)
     }
 }
 

@@ -72,10 +72,10 @@ impl Access {
     ) -> Result<SignInLink, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
-        let known = state.users.get(user).ok_or_else(|| NodeError::NotFound {
-            what: "user",
-            name: user.to_owned(),
-        })?;
+        let known = state
+            .users
+            .get(user)
+            .ok_or_else(|| NodeError::not_found("user", user))?;
 
         let link = Link {
             user: user.to_owned(),

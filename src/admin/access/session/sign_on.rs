@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
 use super::{Session, SignInError, sign_in_caller};
 use crate::access::Access;
@@ -35,6 +34,8 @@ use ringfort_runtime::settings::mail::one_line;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
+use ringfort_runtime::worker::{Stop, Wake, Worker};
 
 pub const CALLBACK: &str = "/sign-in/oidc/callback";
 /// The account under which failures are throttled. It is not a valid user name.
@@ -265,6 +266,12 @@ impl SignOn {
         }
     }
 
+    /// A restored copy contacts the provider only when somebody signs in.
+    fn is_checked(&self) -> bool {
+        let settings = self.configuration.now();
+        settings.sign_on.is_some() && settings.after_promotion.is_none()
+    }
+
     /// Sets or clears the failure that the alarm reports, and logs the start of a failure.
     fn set_provider_failure(&self, failure: Option<String>) {
         let failure = if failure.is_some() && self.is_set_up() {
@@ -471,46 +478,6 @@ impl SignOn {
             Ok(_) => Err(SignOnTestError::AcceptsUnissuedCode),
         }
     }
-
-    /// Checks the provider periodically, to detect a failure before somebody needs to sign in, and
-    /// to detect the recovery. While no provider is configured, it only waits for new settings.
-    pub async fn run(self: Arc<Self>) {
-        let mut settings = self.configuration.watch();
-        loop {
-            // A restored copy contacts the provider only when somebody signs in.
-            let is_set_up = {
-                let settings = settings.borrow_and_update();
-                settings.sign_on.is_some() && settings.after_promotion.is_none()
-            };
-
-            *self.last_discovery.lock() = None;
-            if !is_set_up {
-                self.set_provider_failure(None);
-            } else if self.failure.lock().is_some() {
-                let _already_recorded = self.test().await;
-            } else if let Err(error) = self.discover().await {
-                self.set_provider_failure(Some(error.to_string()));
-            }
-
-            let [interval_while_working, interval_while_failing] = CHECK_EVERY;
-            let began = time::mono();
-            while timeout(
-                if is_set_up {
-                    interval_while_failing
-                } else {
-                    Duration::MAX
-                },
-                settings.changed(),
-            )
-            .await
-            .is_err()
-            {
-                if began.elapsed() >= interval_while_working || self.failure.lock().is_some() {
-                    break;
-                }
-            }
-        }
-    }
 }
 
 impl Subsystem for SignOn {
@@ -546,5 +513,43 @@ impl Subsystem for SignOn {
             )
         };
         self.failure.lock().iter().map(finding).collect()
+    }
+}
+
+/// Checks the provider periodically, to detect a failure before somebody needs to sign in, and to
+/// detect the recovery.
+impl Worker for SignOn {
+    const NAME: &str = "single sign-on";
+    const STOP: Stop = Stop::Cancel;
+
+    async fn work(self: &Arc<Self>, _: &mut ()) -> Wake {
+        *self.last_discovery.lock() = None;
+        if !self.is_checked() {
+            self.set_provider_failure(None);
+        } else if self.failure.lock().is_some() {
+            let _already_recorded = self.test().await;
+        } else if let Err(error) = self.discover().await {
+            self.set_provider_failure(Some(error.to_string()));
+        }
+
+        if let Some(failure) = &*self.failure.lock() {
+            worker::record_error(failure);
+        }
+        Wake::SettingsChange
+    }
+
+    async fn signal(&self, _: &mut ()) {
+        if !self.is_checked() {
+            return std::future::pending().await;
+        }
+
+        let [interval_while_working, interval_while_failing] = CHECK_EVERY;
+        let began = time::mono();
+        loop {
+            tokio::time::sleep(interval_while_failing).await;
+            if began.elapsed() >= interval_while_working || self.failure.lock().is_some() {
+                return;
+            }
+        }
     }
 }

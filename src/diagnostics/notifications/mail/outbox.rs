@@ -107,6 +107,7 @@ impl DeliveryState {
                 if matches!(failure.kind, FailureKind::Unreachable | FailureKind::Login) =>
             {
                 tracing::warn!(why = failure.why, "mail waits for its relay");
+                worker::record_error(&failure.why);
                 self.blocked = Some(Backoff::after(previous, failure));
                 None
             }
@@ -144,10 +145,7 @@ impl Outbox {
         );
         let directory = self.directory.clone();
         let recipients = options.to.clone();
-        let failed = |source| NodeError::Io {
-            doing: "queueing a mail",
-            source,
-        };
+        let failed = NodeError::io("queueing a mail");
 
         worker::block("queueing a mail", move || {
             fs::create_dir_all(&directory).map_err(failed)?;
@@ -238,6 +236,7 @@ impl Outbox {
                 }
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
+                    worker::record_error(&failure.why);
                     let backoff = Backoff::after(delivery.deferred.remove(&path), failure);
                     delivery.deferred.insert(path, backoff);
                 }

@@ -1,0 +1,61 @@
+//! The trait for the background work of subsystems. `node::background` runs each [`Worker`], and
+//! records its state for the console and the bundle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Background work that runs in rounds for as long as the node does.
+///
+/// `Progress` carries over from one round to the next, and is reset after a panic. A subsystem with
+/// several workers implements the trait once for each `Progress`.
+pub trait Worker<Progress: Default + Send = ()>: Send + Sync + 'static {
+    /// The name in the console, the bundle and the log.
+    const NAME: &'static str;
+    const STOP: Stop = Stop::AfterRound;
+    /// When the first round begins.
+    const START: Wake = Wake::Now;
+
+    /// Runs one round, and returns when the next one begins. A worker passes its errors to
+    /// [`record_error`](super::record_error), and retries in a later round.
+    fn work(self: &Arc<Self>, progress: &mut Progress) -> impl Future<Output = Wake> + Send;
+
+    /// Returns when an event of the worker's own ends the wait early. It may be cancelled.
+    fn signal(&self, _: &mut Progress) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// Runs once after the last round.
+    fn finish(self: &Arc<Self>, _: &mut Progress) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+}
+
+/// When a worker's next round begins. A change during a round ends the next wait at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wake {
+    Now,
+    /// At the next [tick](ringfort_base::tick) of this period.
+    Tick(Duration),
+    After(Duration),
+    ControlChange,
+    ControlChangeOrTick(Duration),
+    SettingsChange,
+    SettingsChangeOrTick(Duration),
+    /// Only at the worker's own [`Worker::signal`].
+    Signal,
+    /// The worker is done, and ignores its signal too.
+    Never,
+}
+
+/// How a worker ends when the node stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stop {
+    /// The current round runs to its end.
+    AfterRound,
+    /// The current round is cancelled.
+    Cancel,
+    /// Like `Cancel`, but only when the node has answered its last request.
+    AtClose,
+    /// The worker runs until the process ends.
+    Never,
+}
