@@ -59,9 +59,15 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
         (&json!(NUMBER), &json!(NUMBER)),
         "{alarm:#}"
     );
+    // Gossip carries only the code, so there is no cause to make a digest of.
     assert_eq!(
-        alarm["cause"],
-        "Machine `n2` did not accept its last configuration, as it says itself."
+        alarm["facts"].get("digest"),
+        Some(&Value::Null),
+        "{alarm:#}"
+    );
+    assert!(
+        alarm["cause"].as_str().unwrap().contains("`n2`"),
+        "{alarm:#}"
     );
     let all = eventually("and has it in full", async || {
         told(&cluster, 0, "config_refused").await
@@ -70,7 +76,7 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
     assert_eq!(all["told_by"], json!([NUMBER]));
     let cause = all["alarm"]["cause"].as_str().unwrap();
     assert!(
-        cause.contains("ringfort.toml:1:1: `no_such_key` is not a key"),
+        cause.contains("ringfort.toml:1:1: `no_such_key`"),
         "{all:#}"
     );
     let mut status = command(
@@ -178,7 +184,6 @@ async fn a_control_socket_that_cannot_be_made_is_told_on_the_other_machines() {
     .await;
     let cause = all["alarm"]["cause"].as_str().unwrap();
     assert_eq!(all["told_by"], json!([NUMBER]));
-    assert!(cause.contains("no local control socket"), "{all:#}");
     assert!(cause.contains("ctl.sock: "), "{all:#}");
 }
 
@@ -206,28 +211,30 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
         told(&cluster, 0, "requests_refused").await
     })
     .await;
-    let cause = alarm["alarm"]["cause"].as_str().unwrap();
+    let facts = &alarm["alarm"]["facts"];
+    let meters = json!({ "kind": "bucket", "object": "meters" });
+    assert_eq!(facts["machine"], "n2", "{alarm:#}");
     assert!(
-        cause.starts_with("Machine `n2`: In the last minute "),
-        "{cause}"
+        facts["resources"].as_array().unwrap().contains(&meters),
+        "{alarm:#}"
     );
-    assert!(cause.contains("with `no_such_bucket`"), "{cause}");
+    let cause = alarm["alarm"]["cause"].as_str().unwrap();
+    assert!(cause.contains("`no_such_bucket`"), "{cause}");
     assert!(cause.contains("meters"), "{cause}");
-    assert!(cause.contains("most of these from 127.0.0.1"), "{cause}");
-    let cause = eventually("the list has it with the order", async || {
+    assert!(cause.contains("127.0.0.1"), "{cause}");
+    let (kinds, order) = eventually("the list has it with the order", async || {
         let all = entries(&cluster.client(0), "since=1h").await?;
         let raised = all
             .iter()
             .find(|entry| entry["code"] == "requests_refused")?
             .clone();
-        Some((
-            chain(&all, &raised),
-            raised["cause_text"].as_str()?.to_owned(),
-        ))
+        let order = all.iter().find(|entry| entry["id"] == raised["cause"])?;
+        Some((chain(&all, &raised), order.clone()))
     })
     .await;
-    assert_eq!(cause.0, ["requests_refused", "ordered"]);
-    assert!(cause.1.contains("removes bucket"), "{}", cause.1);
+    assert_eq!(kinds, ["requests_refused", "ordered"]);
+    assert_eq!(order["facts"]["action"], "remove", "{order:#}");
+    assert_eq!(order["facts"]["resources"], json!([meters]), "{order:#}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -336,7 +336,9 @@ async fn the_form_of_a_server_keeps_what_is_left_empty() {
         "with a secret",
         "localhost:9",
     ];
-    assert!(texts.iter().all(|text| out.contains(text)), "{out}");
+    for text in texts {
+        assert!(out.contains(text), "{text}: {out}");
+    }
 
     // Without a secret, the header that the form still shows must not block a new URL.
     assert_eq!(

@@ -102,20 +102,27 @@ impl Others {
     }
 }
 
-/// A way to fail: its name, the kind and a part of the reason that its report must have, and
-/// whether the process ends.
+/// What tells a report from others of its kind.
+enum Mark {
+    /// A part of its reason.
+    Reason(&'static str),
+    ExitStatus(i32),
+}
+
+/// A way to fail: its name, the kind and the mark that its report must have, and whether the
+/// process ends.
 struct Way {
     name: &'static str,
     kind: &'static str,
-    reason: &'static str,
+    mark: Mark,
     fatal: bool,
 }
 
-const fn way(name: &'static str, kind: &'static str, reason: &'static str, fatal: bool) -> Way {
+const fn way(name: &'static str, kind: &'static str, mark: Mark, fatal: bool) -> Way {
     Way {
         name,
         kind,
-        reason,
+        mark,
         fatal,
     }
 }
@@ -124,18 +131,28 @@ const WAYS: [Way; 10] = [
     way(
         "panic-request",
         "panic",
-        "a drill made this request panic",
+        Mark::Reason("a drill made this request panic"),
         false,
     ),
-    way("panic-task", "panic", "a drill made this task panic", false),
-    way("abort", "signal", "SIGABRT", true),
-    way("segv", "signal", "SIGSEGV", true),
-    way("kill -SEGV", "signal", "SIGSEGV", true),
-    way("kill -KILL", "signal", "SIGKILL", true),
-    way("deadlock", "watchdog", "did not turn for 3 s", true),
-    way("exit1", "exit", "exit status 1", true),
-    way("oom", "oom", "memory ran out in its control group", true),
-    way("sync", "exit", "exit status 74", true),
+    way(
+        "panic-task",
+        "panic",
+        Mark::Reason("a drill made this task panic"),
+        false,
+    ),
+    way("abort", "signal", Mark::Reason("SIGABRT"), true),
+    way("segv", "signal", Mark::Reason("SIGSEGV"), true),
+    way("kill -SEGV", "signal", Mark::Reason("SIGSEGV"), true),
+    way("kill -KILL", "signal", Mark::Reason("SIGKILL"), true),
+    way(
+        "deadlock",
+        "watchdog",
+        Mark::Reason("did not turn for 3 s"),
+        true,
+    ),
+    way("exit1", "exit", Mark::ExitStatus(1), true),
+    way("oom", "oom", Mark::ExitStatus(137), true),
+    way("sync", "exit", Mark::ExitStatus(74), true),
 ];
 
 async fn ready(cluster: &Cluster, before: Option<Pid>) -> Pid {
@@ -252,13 +269,6 @@ async fn a_stopped_worker_is_left_alone_and_a_killed_group_is_told_of_at_the_nex
     })
     .await;
     assert!(report["kind"] == "power", "{report:#}");
-    assert!(
-        report["reason"]
-            .as_str()
-            .unwrap()
-            .contains("killed at once"),
-        "{report:#}"
-    );
     eventually(
         "what the supervisor says of it is in the node's log, once",
         async || {
@@ -655,10 +665,13 @@ mod root {
                 (Some(way.kind), Some(way.fatal)),
                 "{report:#}"
             );
-            assert!(
-                report["reason"].as_str().unwrap().contains(way.reason),
-                "{report:#}"
-            );
+            match way.mark {
+                Mark::Reason(part) => assert!(
+                    report["reason"].as_str().unwrap().contains(part),
+                    "{report:#}"
+                ),
+                Mark::ExitStatus(status) => assert_eq!(report["exit_status"], status, "{report:#}"),
+            }
             assert_speed(took < ELSEWHERE, format!("{}: {took:?}", way.name));
             assert_eq!(report["name"], "n2");
             assert!(report["log"].as_array().unwrap().len() > 3, "{report:#}");

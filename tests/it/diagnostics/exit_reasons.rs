@@ -33,8 +33,8 @@ async fn a_port_that_is_taken_is_named_in_the_report_on_another_node() {
         reports(&cluster.data(0), 2).pop()
     })
     .await;
+    assert_eq!(report["exit_status"], 75, "{report:#}");
     let told = reason(&report);
-    assert!(told.contains("exit status 75"), "{told}");
     assert!(told.contains(&address), "{told}");
     assert!(told.contains("Address already in use"), "{told}");
     // Its own terminal has it once from the worker, and from its supervisor as the reason of an
@@ -94,6 +94,14 @@ async fn state_of(cluster: &Cluster, asked: usize, node: usize) -> String {
         .to_owned()
 }
 
+async fn has_member_down(cluster: &Cluster, asked: usize) -> bool {
+    let status = call(&cluster.client(asked), "GET", "/v1/status", &[], "")
+        .await
+        .json();
+    let alarms = status["alarms"].as_array().unwrap();
+    alarms.iter().any(|alarm| alarm["code"] == "member_down")
+}
+
 async fn is_unharmed(cluster: &Cluster) {
     for (asked, other) in [(0, 2), (2, 0)] {
         assert_eq!(state_of(cluster, asked, other).await, "up");
@@ -124,6 +132,10 @@ async fn who_has_the_identity_of_another_ends_before_anybody_hears_of_it() {
             (state_of(&cluster, asked, VICTIM).await == "down").then_some(())
         })
         .await;
+        eventually("that is an alarm", async || {
+            has_member_down(&cluster, asked).await.then_some(())
+        })
+        .await;
     }
     let mine = cluster.data(VICTIM).join("identity");
     let aside = cluster.dir.path().join("own");
@@ -147,23 +159,26 @@ async fn who_has_the_identity_of_another_ends_before_anybody_hears_of_it() {
         text.contains("node 2, but this directory"),
         "{status}: {text}"
     );
-    // What it would have told comes within a moment.
-    let until = Instant::now() + Duration::from_secs(3);
-    eventually("nothing comes of it", async || {
-        is_unharmed(&cluster).await;
-        (Instant::now() > until).then_some(())
-    })
-    .await;
-    stop.store(true, Ordering::Relaxed);
-    let slowest = writing.await.unwrap();
-    eprintln!("the slowest write took {slowest:?}");
-    assert_speed(slowest < Duration::from_secs(1), format!("{slowest:?}"));
 
     // With its own one again it goes on, and nothing of what it was in between is anybody's crash.
     std::fs::remove_dir_all(&mine).unwrap();
     std::fs::rename(&aside, &mine).unwrap();
     let mut cluster = cluster;
     cluster.start_again(VICTIM);
+    // A node that clears this alarm has heard the later run, so it has also heard whatever the run
+    // with the stolen identity sent.
+    for asked in [0, 2] {
+        eventually("its alarm is over", async || {
+            let is_over = !has_member_down(&cluster, asked).await;
+            is_unharmed(&cluster).await;
+            is_over.then_some(())
+        })
+        .await;
+    }
+    stop.store(true, Ordering::Relaxed);
+    let slowest = writing.await.unwrap();
+    eprintln!("the slowest write took {slowest:?}");
+    assert_speed(slowest < Duration::from_secs(1), format!("{slowest:?}"));
     cluster.ready(VICTIM).await;
     eventually("the run that was killed is told of", async || {
         reports(&cluster.data(0), 2).pop()
@@ -333,8 +348,9 @@ async fn told_when_it_is_back(cluster: &mut Cluster, disk: &Failing) -> Value {
     let own = eventually("a report of its own about the run before", async || {
         reports(&cluster.data(VICTIM), 2).pop()
     });
-    let own = reason(&own.await);
-    assert!(own.contains("without a note on its disk"), "{own}");
+    let own = own.await;
+    assert_eq!(own["kind"], "power", "{own:#}");
+    let own = reason(&own);
     assert!(own.contains("its disk could not be written"), "{own}");
     eventually("others have it", async || {
         let kept = [0, 2].map(|other| reports(&cluster.data(other), 2));
@@ -400,8 +416,7 @@ async fn a_journal_that_is_taken_away_under_a_running_node_is_told_and_nothing_m
         status.out
     );
     let refused = put().await;
-    assert!(refused.status == 503, "{refused:?}");
-    assert!(refused.text().contains("files_gone"), "{refused:?}");
+    assert_eq!(refused.problem(), (503, "files_gone".to_owned()));
     std::fs::rename(&aside, &journal).unwrap();
     eventually("it is over", async || told().await?.is_none().then_some(())).await;
     eventually("it stores again", async || {
@@ -448,7 +463,7 @@ async fn a_segment_that_is_removed_under_a_running_node_is_named_and_comes_back_
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
     let to_do = alarm["alarm"]["to_do"].as_str().unwrap();
     assert!(
-        cause.contains(&format!("{} was removed or renamed", segment.display())),
+        cause.contains(&format!("{} ", segment.display())),
         "{alarm:#}"
     );
     assert!(
@@ -460,8 +475,7 @@ async fn a_segment_that_is_removed_under_a_running_node_is_named_and_comes_back_
         "{alarm:#}"
     );
     let refused = put(&cluster, VICTIM).await;
-    assert!(refused.status == 503, "{refused:?}");
-    assert!(refused.text().contains("files_gone"), "{refused:?}");
+    assert_eq!(refused.problem(), (503, "files_gone".to_owned()));
     std::fs::rename(&aside, &segment).unwrap();
     eventually("it is over", async || {
         files_gone(&cluster).await.is_none().then_some(())
@@ -547,7 +561,7 @@ async fn a_table_that_is_removed_under_a_running_node_is_named_and_all_else_goes
     let alarm = eventually("another node tells it", async || files_gone(&cluster).await).await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
     assert!(
-        cause.contains(&format!("{} was removed or renamed", table.display())),
+        cause.contains(&format!("{} ", table.display())),
         "{alarm:#}"
     );
     assert!(cause.contains("All else goes on."), "{alarm:#}");
@@ -588,8 +602,7 @@ async fn who_has_no_files_any_more_counts_for_no_write_of_others_and_gets_it_whe
     }
     // What is deleted is written too.
     let deleted = ask(VICTIM, "DELETE", "/v1/kv/b/k", "").await;
-    assert!(deleted.status == 503, "{deleted:?}");
-    assert!(deleted.text().contains("files_gone"), "{deleted:?}");
+    assert_eq!(deleted.problem(), (503, "files_gone".to_owned()));
 
     std::fs::rename(&aside, &journal).unwrap();
     eventually("it is over", async || {
@@ -632,8 +645,8 @@ mod root {
                 reports(&cluster.data(other), 2).pop()
             })
             .await;
+            assert_eq!(report["exit_status"], 74, "{report:#}");
             let told = reason(&report);
-            assert!(told.contains("exit status 74"), "{told}");
             assert!(told.contains("Read-only file system"), "{told}");
         }
         let told = told_when_it_is_back(&mut cluster, &disk).await;

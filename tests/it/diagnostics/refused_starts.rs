@@ -62,13 +62,8 @@ async fn one_stopped() -> Cluster {
 }
 
 /// What the other nodes keep of the ends of one.
-fn told(cluster: &Cluster, number: u64) -> [Vec<String>; 2] {
-    [0, 2].map(|other| {
-        reports(&cluster.data(other), number)
-            .iter()
-            .map(reason)
-            .collect()
-    })
+fn told(cluster: &Cluster, number: u64) -> [Vec<Value>; 2] {
+    [0, 2].map(|other| reports(&cluster.data(other), number))
 }
 
 async fn why_down(cluster: &Cluster) -> String {
@@ -106,11 +101,8 @@ async fn a_start_under_a_limit_of_file_sizes_is_refused_in_words_here_and_on_the
     );
     for told in told(&cluster, NUMBER) {
         assert!(told.len() == 1, "{told:?}");
-        assert!(told[0].contains("exit status 77"), "{told:?}");
-        assert!(
-            told[0].contains("files larger than 16384 bytes"),
-            "{told:?}"
-        );
+        assert_eq!(told[0]["exit_status"], 77, "{told:?}");
+        assert!(reason(&told[0]).contains("16384 bytes"), "{told:?}");
     }
     cluster.start_again(VICTIM);
     cluster.ready(VICTIM).await;
@@ -145,7 +137,7 @@ async fn a_limit_of_file_sizes_that_comes_while_a_node_runs_is_the_reason_that_o
     })
     .await;
     let first = eventually("the others are told", async || {
-        told(&cluster, NUMBER).concat().into_iter().next()
+        told(&cluster, NUMBER).concat().first().map(reason)
     })
     .await;
     assert!(
@@ -183,9 +175,9 @@ async fn a_wrong_configuration_is_told_on_the_other_nodes_once() {
     }
     for told in told(&cluster, NUMBER) {
         assert!(told.len() == 1, "{told:?}");
-        assert!(told[0].contains("exit status 78"), "{told:?}");
+        assert_eq!(told[0]["exit_status"], 78, "{told:?}");
         assert!(
-            told[0].contains("bad.toml:1:1: `disk_reserv` is not a key"),
+            reason(&told[0]).contains("bad.toml:1:1: `disk_reserv`"),
             "{told:?}"
         );
     }
@@ -245,7 +237,7 @@ async fn a_start_without_an_identity_is_not_told_as_that_of_another_node() {
     .await;
     let log = std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
     assert!(!log.contains("crash report of another one"), "{log}");
-    assert_eq!(told(&cluster, 0), [Vec::<String>::new(), Vec::new()]);
+    assert_eq!(told(&cluster, 0), [Vec::<Value>::new(), Vec::new()]);
 }
 
 struct Protected(std::path::PathBuf);
@@ -288,8 +280,11 @@ mod root {
         assert_eq!(refused.code, 77, "{refused:?}");
         for told in told(&cluster, NUMBER) {
             assert!(told.len() == 1, "{told:?}");
-            assert!(told[0].contains("Operation not permitted"), "{told:?}");
-            assert!(told[0].contains("chattr -R -i"), "{told:?}");
+            assert!(
+                reason(&told[0]).contains("Operation not permitted"),
+                "{told:?}"
+            );
+            assert!(reason(&told[0]).contains("chattr -R -i"), "{told:?}");
         }
         let why = why_down(&cluster).await;
         assert!(why.contains("its files may not be written"), "{why}");

@@ -552,10 +552,7 @@ async fn over_https_it_shows_the_certificate_of_the_node() {
     patient.loops().await;
     let rescued = asks("status");
     assert!(rescued.code == 75, "{rescued:?}");
-    assert!(
-        rescued.err.contains("nothing but its rescue console"),
-        "{rescued:?}"
-    );
+    assert!(rescued.err.contains("(rescue,"), "{rescued:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -123,7 +123,7 @@ async fn a_task_that_fails_again_and_again_ends_the_process_and_the_next_one_has
             .cloned()
     })
     .await;
-    assert!(crash["reason"].as_str().unwrap().contains("70"), "{crash}");
+    assert_eq!(crash["exit_status"], 70, "{crash}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -380,8 +380,9 @@ async fn a_refused_release_does_not_replace_the_way_back() {
     }
 
     let refused = upload("9.1.0", "# another build").await;
-    assert!(refused.status >= 400, "{refused:?}");
-    assert!(refused.text().contains("is no update"), "{refused:?}");
+    assert_eq!(refused.problem(), (409, "no_update".to_owned()));
+    // The refusal of an update that is under way has this code too, and names only that release.
+    assert!(refused.text().contains("9.1.0"), "{refused:?}");
 
     call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
     assert_eq!(
