@@ -158,12 +158,10 @@ impl Site {
             })
         });
         let link = link.await;
-        assert!(
-            link.lanes
-                .iter()
-                .all(|lane| lane.state == LaneState::Down && !lane.inbound),
-            "{link:?}"
-        );
+        for lane in &link.lanes {
+            assert!(lane.state == LaneState::Down, "{link:?}");
+            assert!(!lane.inbound, "{link:?}");
+        }
         peers.close().await;
         format!("{link:?}")
     }

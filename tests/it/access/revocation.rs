@@ -403,7 +403,9 @@ async fn the_command_line_and_the_console_list_and_remove_invites() {
         (&json!(3), &json!("local owner"))
     );
     assert_eq!(run(&["rm", "1"]).code, 0);
-    assert!(run(&["rm", "1"]).err.contains("there is no invite"));
+    let again = run(&["rm", "1"]);
+    assert_eq!(again.code, 66, "{again:?}");
+    assert!(again.err.contains("invite `1`"), "{again:?}");
     assert_cannot_join(&tokens[0]).await;
     let browser = Browser::signed_in(&node, "admin", &["admin"]).await;
     assert!(
@@ -418,11 +420,9 @@ async fn the_command_line_and_the_console_list_and_remove_invites() {
     );
     assert_cannot_join(&tokens[1]).await;
     let _joined = start(dir.path(), "n2", Some(&tokens[2])).await;
-    assert!(
-        run(&["rm", "3"])
-            .err
-            .contains("machine 2 has already joined")
-    );
+    let used = run(&["rm", "3"]);
+    assert_eq!(used.code, 65, "{used:?}");
+    assert!(used.err.contains("machine 2"), "{used:?}");
     assert!(
         browser
             .page("/settings/invites")

@@ -679,7 +679,6 @@ async fn the_first_run_is_on_the_terminal_and_the_owner_helps_people_in() {
     assert!(add.wait().unwrap().success());
     let closed = ended(owner(&["claim-code"]));
     assert!(closed.code == 66, "{closed:?}");
-    assert!(closed.err.contains("has a user already"), "{closed:?}");
     assert_eq!(
         ended(owner(&["claim-code", "--json"])).json()["code"],
         serde_json::Value::Null

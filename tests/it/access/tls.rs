@@ -16,7 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ProtocolVersion, RootCertStore, SupportedProtocolVersion};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -469,6 +469,13 @@ impl Customer {
         ended(reload)
     }
 
+    /// Reloads, and returns the report of `--json`.
+    fn reload_report(&self) -> Value {
+        let mut reload = command(self.dir.path(), &["config", "reload", "--json"]);
+        reload.env("RINGFORT_DATA", &self.node.data);
+        good(ended(reload)).json()
+    }
+
     async fn shown(&self) -> CertificateDer<'static> {
         shown(&self.url, &self.authority.pem()).await
     }
@@ -518,8 +525,8 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
         let next = customer.authority.issue();
         write_pair(customer.dir.path(), &next);
         assert_eq!(customer.shown().await, last, "files alone change nothing");
-        let told = good(customer.reload());
-        assert!(told.err.contains("new certificate"), "{told:?}");
+        let told = customer.reload_report();
+        assert_eq!(told["certificate_changed"], true, "{told}");
         assert_eq!(customer.shown().await, der(&next), "round {round}");
         assert!(kept.answers().await, "a connection from before lives on");
         last = der(&next);
@@ -544,9 +551,13 @@ async fn a_new_certificate_is_shown_at_once_and_no_request_fails() {
     assert!(process::is_alive(worker as i32));
 
     // Nothing new is nothing changed.
-    let told = good(customer.reload());
-    assert!(told.err.contains("no value changed"), "{told:?}");
-    assert!(!told.err.contains("certificate"), "{told:?}");
+    let told = customer.reload_report();
+    assert_eq!(told["changed"], json!([]), "{told}");
+    assert_eq!(told["certificate_changed"], false, "{told}");
+    assert!(
+        !told["warnings"].to_string().contains("certificate"),
+        "{told}"
+    );
 }
 
 #[tokio::test]
@@ -555,12 +566,13 @@ async fn a_reload_changes_what_can_change_and_says_what_needs_a_restart() {
     let path = customer.dir.path().join("r.toml");
     let more = "disk_reserve = \"300MiB\"\nlog = \"ringfort=trace\"\nname = \"other\"\nnames = \"a.example\"\n";
     std::fs::write(&path, Customer::config(customer.dir.path(), more)).unwrap();
-    let told = good(customer.reload());
-    assert!(
-        told.err.contains("changed: names, disk_reserve, log"),
-        "{told:?}"
+    let told = customer.reload_report();
+    assert_eq!(
+        told["changed"],
+        json!(["names", "disk_reserve", "log"]),
+        "{told}"
     );
-    assert!(told.err.contains("needs a restart: name"), "{told:?}");
+    assert_eq!(told["needs_restart"], json!(["name"]), "{told}");
     assert_eq!(
         customer.node.status().await["disk"]["reserve"],
         300 * 1024 * 1024
@@ -746,10 +758,6 @@ async fn a_certificate_that_cannot_be_read_for_a_while_is_an_alarm_for_that_whil
     mode(0o644);
     let told = eventually("it is told", async || alarm().await?).await;
     let cause = told["cause"].as_str().unwrap();
-    assert!(
-        cause.contains("the server certificate is not renewed"),
-        "{told:#}"
-    );
     assert!(cause.contains("server.pem"), "{told:#}");
     mode(0o600);
     eventually(

@@ -175,7 +175,7 @@ async fn tokens_are_made_listed_and_removed() {
     assert!(refused.err.contains("nothing was changed"), "{refused:?}");
     let last = cli(&["user", "rm", "ann"]);
     assert!(last.code == 65, "{last:?}");
-    assert!(last.err.contains("the last admin"), "{last:?}");
+    assert!(last.err.contains("(last_admin,"), "{last:?}");
     assert!(last.err.contains("nothing was changed"), "{last:?}");
     // Its owner may: through the control socket nobody is locked out.
     let owner = [("RINGFORT_DATA", node.data.to_str().unwrap())];

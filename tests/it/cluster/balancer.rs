@@ -181,11 +181,8 @@ async fn no_request_fails_while_a_machine_is_drained_and_restarted() {
                 .send(hyper::Method::GET, "/readyz", &[], full_body(""))
                 .await
                 .ok()?;
-            Reply::read(ready)
-                .await
-                .text()
-                .contains("is drained")
-                .then_some(())
+            let ready = Reply::read(ready).await;
+            (ready.status == 503 && ready.json()["code"] == "draining").then_some(())
         })
         .await;
         load.until_served_by(&[0, 2]).await;

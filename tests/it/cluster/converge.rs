@@ -86,12 +86,8 @@ async fn held_by_all(cluster: &Cluster, keys: impl Iterator<Item = usize>) {
             .map(|owner| &owner["holds"])
             .collect();
         assert_eq!(holds.len(), 3, "{said}");
-        assert!(
-            holds
-                .iter()
-                .all(|held| *held == holds[0] && held["values"] == 1),
-            "k{key}: {said}"
-        );
+        assert!(holds.iter().all(|held| *held == holds[0]), "k{key}: {said}");
+        assert_eq!(holds[0]["values"], 1, "k{key}: {said}");
     }
 }
 

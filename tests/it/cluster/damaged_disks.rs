@@ -580,7 +580,7 @@ async fn a_refill_keeps_its_copy_while_a_source_is_down_and_ends_when_that_is_gi
     };
     until_alarm(&cluster.client(0), "of 256 parts are back", true).await;
     eventually("a refusal", async || {
-        remove(&[]).err.find("it would be lost")
+        remove(&[]).err.find("(would_lose_data,")
     })
     .await;
     until("the removal", async || remove(&["--accept-loss"]).code == 0).await;

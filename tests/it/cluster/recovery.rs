@@ -158,7 +158,7 @@ async fn give_up_data(cluster: &Cluster) {
     let mut remove = support::cli::command(cluster.dir.path(), &["remove", "n1"]);
     remove.env("RINGFORT_DATA", cluster.data(2));
     let refused = support::ended(remove);
-    assert!(!refused.err.contains("there is no node"), "{refused:?}");
+    assert_ne!(refused.code, 66, "{refused:?}");
 
     eventually("a plan without the lost", async || {
         let staged = call(&cluster.owner(2), "POST", "/v1/plan", &[], "{}").await;

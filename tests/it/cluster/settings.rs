@@ -73,12 +73,12 @@ async fn a_setting_holds_on_all_machines_and_on_one_that_joins_unless_its_file_w
             .text()
             .contains("Locked on <bdi>n3")
     );
-    let tested = run(&nodes[0], &["config", "test", "backups"]);
-    assert_eq!(
-        (tested.code, tested.out.matches("it can write").count()),
-        (0, 3),
-        "{tested:?}"
-    );
+    let tested = run(&nodes[0], &["config", "test", "backups", "--json"]);
+    assert_eq!(tested.code, 0, "{tested:?}");
+    let report = tested.json();
+    let machines = report["machines"].as_array().unwrap();
+    let passed = machines.iter().filter(|it| it["ok"] == true).count();
+    assert_eq!(passed, 3, "{report}");
     eventually("n2 lists the next backup of all three", async || {
         let listed = get(&nodes[1], "/v1/backups").await;
         (listed["machines"]
@@ -494,8 +494,8 @@ async fn an_admin_gets_no_hidden_secret_through_a_relay_a_proxy_or_an_authority(
         200
     );
     let moved = put("update_proxy", "http://127.0.0.1:10").await;
-    assert!(moved.status == 409, "{moved:?}");
-    assert!(moved.text().contains("unset `support_url`"), "{moved:?}");
+    assert_eq!(moved.problem(), (409, "conflict".to_owned()), "{moved:?}");
+    assert!(moved.text().contains("`support_url`"), "{moved:?}");
     assert_eq!(
         put("support_url", "https://127.0.0.1:9/in/?sig=s3cret")
             .await

@@ -89,17 +89,13 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
 
     // What is asked for goes by the audit; what is refused changes nothing.
     for (words, code, why) in [
-        (&["leave"][..], 65, "last that owns data"),
-        (&["remove", "alone"], 65, "is up"),
-        (&["remove", "7"], 66, "there is no machine `7`"),
-        (
-            &["replace", "1", "nobody"],
-            66,
-            "there is no machine `nobody`",
-        ),
-        (&["replace", "1", "1"], 65, "cannot take the place"),
-        (&["plan", "commit", "1"], 65, "plan 1 is not what is staged"),
-        (&["where", "none", "k"], 66, "no bucket `none`"),
+        (&["leave"][..], 65, "(last_node,"),
+        (&["remove", "alone"], 65, "(still_up,"),
+        (&["remove", "7"], 66, "machine `7`"),
+        (&["replace", "1", "nobody"], 66, "machine `nobody`"),
+        (&["replace", "1", "1"], 65, "(unfit_replacement,"),
+        (&["plan", "commit", "1"], 65, "(no_such_plan,"),
+        (&["where", "none", "k"], 66, "(no_such_bucket,"),
         (&["invite", "--ttl", "8d"], 65, "at most 168 h"),
         (&["invite", "--ttl", "soon"], 65, "ttl"),
     ] {
@@ -144,11 +140,12 @@ fn assert_plans_and_pauses_are_audited(cli: &Cli) {
     let number = staged["plan"]["version"].to_string();
     assert!(cli.good(&["plan", "show"]).out.contains("may be lost then"));
     cli.good(&["plan", "clear"]);
-    assert!(
-        cli.run(&["plan", "commit", &number])
-            .err
-            .contains("nothing is")
+    assert_eq!(
+        cli.good(&["plan", "show", "--json"]).json()["plan"],
+        Value::Null
     );
+    let cleared = cli.run(&["plan", "commit", &number]);
+    assert!(cleared.err.contains("(no_such_plan,"), "{cleared:?}");
     let number = cli.good(&["plan", "stage", "--json"]).json()["plan"]["version"].to_string();
     cli.good(&["plan", "commit", &number]);
     assert_eq!(

@@ -26,10 +26,7 @@ async fn a_crash_is_in_the_verdict_and_leads_to_its_report_and_its_logs() {
             .get::<serde_json::Value>("/v1/verdict")
             .await
             .ok()?;
-        verdict["text"]
-            .as_str()?
-            .contains("has crashed")
-            .then_some(())
+        verdict["crash"].is_object().then_some(())
     })
     .await;
 

@@ -60,7 +60,14 @@ async fn the_example_outlives_a_bad_release_and_a_second_start_keeps_that_releas
         "is not collected: 500 method_failed",
     )
     .await;
-    assert!(output_of(shell(&data, "ringfort app status")).contains("lockers 1.1.0 is in force"));
+    let status = ended(shell(&data, "ringfort app status --json"));
+    assert_eq!(status.code, 0, "{status:?}");
+    assert_eq!(status.json()["name"], "lockers", "{status:?}");
+    assert_eq!(
+        status.json()["versions"][0]["version"],
+        "1.1.0",
+        "{status:?}"
+    );
     assert!(
         fs::read_to_string(data.join("app/app.js"))
             .unwrap()
