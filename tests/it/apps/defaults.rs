@@ -401,7 +401,7 @@ async fn one_run_of_a_job_cannot_use_its_id_for_two_arguments() {
     .await;
 
     put(&owner, "tries=1", "order").await;
-    until(&owner, "/v1/queue/q/dead", "another argument", true).await;
+    until(&owner, "/v1/queue/q/dead", "idempotency_key_reused", true).await;
     assert_eq!(get(&owner, "kv/stock/a").await["state"]["n"], 1);
 }
 

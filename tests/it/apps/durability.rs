@@ -223,10 +223,8 @@ async fn restored_work_waits_for_the_admin_and_for_its_server() {
         file.clone(),
     )
     .await;
-    assert!(
-        mistyped.text().contains("no bucket `bils` in this backup"),
-        "{mistyped:?}"
-    );
+    assert_eq!(mistyped.problem(), (422, "unsuitable".to_owned()));
+    assert!(mistyped.text().contains("`bils`"), "{mistyped:?}");
 
     let node = restored(
         &vendor.path("new"),
@@ -244,7 +242,17 @@ async fn restored_work_waits_for_the_admin_and_for_its_server() {
     );
     assert_eq!(account(&owner, "a", "add", ()).await.status, 503);
     assert_eq!(call(&owner, "GET", "/app/", &[], "").await.status, 503);
-    until(&owner, "/v1/alarms", "A restore holds the app", true).await;
+    // Every other alarm with this code has a machine or a class as its subject.
+    eventually("the alarm about the held app", async || {
+        let all = get(&owner, "alarms").await;
+        let is_listed = all["alarms"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["alarm"]["code"] == "app_behind")
+            .any(|it| it["alarm"]["subject"] == "app 00000000");
+        is_listed.then_some(())
+    })
+    .await;
     let status = cli::run(&node, &["app", "status"]).out;
     assert!(status.contains("give server `erp`"), "{status}");
     assert!(status.contains("ringfort app start"), "{status}");

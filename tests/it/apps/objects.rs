@@ -20,6 +20,22 @@ async fn view(client: &Client, id: &str) -> Value {
         .json()
 }
 
+/// Waits for the alarm about a `Counter` whose timer, put or job keeps failing, or for its end.
+async fn until_stuck_alarm(client: &Client, is_raised: bool) {
+    let class = json!({ "kind": "class", "object": "Counter" });
+    eventually("the alarm about a stuck object", async || {
+        let all = get(client, "/v1/alarms").await.json();
+        let is_listed = all["alarms"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["alarm"]["code"] == "app_behind")
+            .filter_map(|it| it["alarm"]["facts"]["resources"].as_array())
+            .any(|resources| resources.contains(&class));
+        (is_listed == is_raised).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn the_examples_of_the_manual_run() {
     let dir = tempfile::tempdir().unwrap();
@@ -175,13 +191,7 @@ async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_res
         run(&owner, "put", "emit", 1).await["code"],
         "object_unavailable"
     );
-    until(
-        &owner,
-        "/v1/alarms",
-        "of class `Counter` keeps failing",
-        true,
-    )
-    .await;
+    until_stuck_alarm(&owner, true).await;
     assert!(view(&owner, "timer").await["next_try"].is_string());
     assert!(view(&owner, "put").await["undelivered_puts"] == 1);
 
@@ -209,7 +219,7 @@ async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_res
             [255]
         );
     }
-    until(&owner, "/v1/alarms", "keeps failing", false).await;
+    until_stuck_alarm(&owner, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -291,7 +301,7 @@ async fn neither_one_device_with_its_timer_nor_many_large_states_cause_a_rollbac
         results.iter().all(|it| it["code"] != "method_failed"),
         "{results:?}"
     );
-    until(&owner, "/v1/alarms", "keeps failing", true).await;
+    until_stuck_alarm(&owner, true).await;
     let app = get(&owner, "/v1/app").await.json();
     assert!(app["rolled_back"].is_null(), "{app}");
     assert!(app["machines"][0]["restarts"] == 0, "{app}");
@@ -510,15 +520,15 @@ async fn freeze_an_owner_during_calls(later_method: &str) {
     let caller = &cluster.owner(0);
     furnish(caller).await;
     let ids: Vec<_> = (0..20).map(|id| id.to_string()).collect();
-    let call_all = async |method: &str| {
+    let call_all = async |client: &Client, method: &str| {
         join_all(ids.iter().map(|id| {
             eventually(method, async move || {
-                run(caller, id, method, ()).await.as_u64()
+                run(client, id, method, ()).await.as_u64()
             })
         }))
         .await
     };
-    call_all("add").await;
+    call_all(caller, "add").await;
 
     let freeze = async {
         until(caller, "/v1/app/logs", "adding slowly", true).await;
@@ -529,12 +539,13 @@ async fn freeze_an_owner_during_calls(later_method: &str) {
         join_all(ids.iter().map(|id| run(caller, id, "addSlowly", ()))),
         freeze
     );
-    let counts = call_all(later_method).await;
+    let counts = call_all(caller, later_method).await;
 
-    // Long enough for the method to end and to run again.
+    // The thawed node queues these reads behind its frozen calls, including any second run of the
+    // method. The caller could still send them to another owner.
     cluster.signal(2, Signal::CONT);
-    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
-    assert_eq!(call_all("read").await, counts);
+    call_all(&cluster.owner(2), "read").await;
+    assert_eq!(call_all(caller, "read").await, counts);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -196,6 +196,22 @@ async fn a_slow_dead_job_holds_up_no_other_group_and_a_dropped_one_reaches_nobod
     assert_eq!(get(&owner, "/v1/kv/told/dropped").await.status, 404);
 }
 
+/// Waits for the alarm that the export `work` fails its jobs.
+async fn until_work_alarm(client: &Client) {
+    let export = json!({ "kind": "export", "object": "work" });
+    eventually("the alarm about `work`", async || {
+        let all = get(client, "/v1/alarms").await.json();
+        let is_listed = all["alarms"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["alarm"]["code"] == "app_failing")
+            .filter_map(|it| it["alarm"]["facts"]["resources"].as_array())
+            .any(|resources| resources.contains(&export));
+        is_listed.then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
     let code = "export const work = ({ value }) => new Response('', { status: Number(value) }); export default { fetch() {} };";
@@ -203,7 +219,7 @@ async fn an_export_that_fails_every_job_raises_an_alarm_until_one_succeeds() {
     for _ in 0..10 {
         put(&owner, "backoff=1h", "503").await;
     }
-    until(&owner, "/v1/alarms", "`work` has failed", true).await;
+    until_work_alarm(&owner).await;
     until(&owner, "/v1/crashes", "a Response with status 503", true).await;
     put(&owner, "", "200").await;
     until(&owner, "/v1/alarms", "app_failing", false).await;
@@ -228,7 +244,7 @@ async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_a
     for _ in 0..10 {
         put(&owner, "tries=1", "1").await;
     }
-    until(&owner, "/v1/alarms", "`work` has failed", true).await;
+    until_work_alarm(&owner).await;
     let reason = "work could not reach its data or a server (503); see `ringfort app logs`";
     let status = get(&owner, "/v1/app").await.json();
     let causes = &status["machines"][0]["causes"];

@@ -93,12 +93,15 @@ async fn repeated_deployments_fail_no_request_and_a_throwing_version_goes_by_its
         get(&admin, "/v1/app").await.json()["versions"][0]["version"],
         last_good
     );
+    // Every other alarm with this code has a machine as its subject.
     eventually("the alarm", async || {
-        get(&admin, "/v1/alarms")
-            .await
-            .text()
-            .contains("was rolled back")
-            .then_some(())
+        let all = get(&admin, "/v1/alarms").await.json();
+        let is_listed = all["alarms"]
+            .as_array()?
+            .iter()
+            .filter(|it| it["alarm"]["code"] == "app_failing")
+            .any(|it| it["alarm"]["subject"] == "app 00000000");
+        is_listed.then_some(())
     })
     .await;
 }

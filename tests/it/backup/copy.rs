@@ -209,6 +209,6 @@ async fn a_bucket_from_an_encrypted_backup_enters_no_plain_one() {
         "",
     )
     .await;
-    assert!(bad_key.status == 422, "{bad_key:?}");
-    assert!(bad_key.text().contains("public keys"), "{bad_key:?}");
+    assert_eq!(bad_key.problem(), (422, "unsuitable".to_owned()));
+    assert!(bad_key.text().contains("`encrypted_to`"), "{bad_key:?}");
 }

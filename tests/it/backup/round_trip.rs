@@ -71,6 +71,7 @@ async fn a_backup_brings_everything_into_a_new_cluster_and_one_bucket_into_a_run
     .unwrap();
     let url = to.url().await;
     let words = [
+        "--json",
         "restore",
         "site.gz",
         "--bucket",
@@ -84,7 +85,8 @@ async fn a_backup_brings_everything_into_a_new_cluster_and_one_bucket_into_a_run
     ];
     let one = ringfort_in(dir.path(), &words);
     assert!(one.code == 0, "{one:?}");
-    assert!(one.err.contains("3 values in monday"), "{one:?}");
+    assert_eq!(one.json()["stored"], 3);
+    assert_eq!(one.json()["buckets"], json!(["monday"]));
     assert_eq!(values(&there, "monday").await, before[1]);
 }
 

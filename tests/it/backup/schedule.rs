@@ -123,7 +123,7 @@ mod root {
         )
         .await;
         assert!(refused.status == 422, "{refused:?}");
-        assert!(refused.text().contains("were left out"), "{refused:?}");
+        assert!(refused.text().contains("`backup_without`"), "{refused:?}");
         let report = ask(&new.owner(), "POST", "/v1/restore", file).await;
         assert!(
             report.text().contains("no values of bucket `firmware`"),

@@ -389,8 +389,9 @@ async fn a_device_stays_within_its_patterns_its_share_and_its_volume() {
         .await
         .unwrap()
         .unwrap();
+    assert!(early.status == 429, "{early:?}");
     assert!(
-        early.status == 429 && early.header("retry-after").unwrap().parse::<u32>().unwrap() > 1500,
+        early.header("retry-after").unwrap().parse::<u32>().unwrap() > 1500,
         "{early:?}"
     );
     put(&device, own, &noise(MIB)).await;

@@ -635,10 +635,7 @@ async fn a_backup_with_a_fleet_and_a_setting_is_restored_as_it_was_written() {
     );
     let refused = restore().await;
     assert!(refused.status == 422, "{refused:?}");
-    assert!(
-        refused.text().contains("could reach `config/shared/`"),
-        "{refused:?}"
-    );
+    assert!(refused.text().contains("`config/shared/`"), "{refused:?}");
     assert_eq!(
         refused.text().matches("nothing was changed").count(),
         1,

@@ -165,7 +165,12 @@ async fn the_window_installs_no_unsigned_older_or_wider_package() {
         (app_version(&site).await == "1.6.0").then_some(())
     })
     .await;
-    assert!(audit(&site).await.contains("update window"));
+    let log = get(&site.owner(), "audit?limit=200").await;
+    let entries = log["entries"].as_array().unwrap();
+    assert!(
+        entries.iter().any(|it| it["by"] == "update window"),
+        "{log}"
+    );
 
     let mut backup = String::new();
     let compressed = call(&site.owner(), "GET", "/v1/backup", &[], "").await.body;
@@ -225,10 +230,15 @@ async fn one_of_five_sites_tries_a_failing_package_and_the_others_never_get_it()
             (json!("1.0.0"), json!([]))
         );
     }
+    let status = get(&hub.node.owner(), "status").await;
     assert!(
-        get(&hub.node.owner(), "status").await["alarms"]
-            .to_string()
-            .contains("rolled an offer back")
+        status["alarms"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|it| it["code"] == "app_alarm")
+            .any(|it| it["cause"].to_string().contains("`held`")),
+        "{status}"
     );
 }
 

@@ -751,10 +751,9 @@ async fn a_retry_under_the_same_idempotency_key_is_answered_as_the_first_time() 
     let headers = [named];
     let storm = (0..16).map(|_| put(&client, "/v1/kv/s/storm", &headers, "once"));
     let answers: Vec<Value> = join_all(storm).await.iter().map(Reply::json).collect();
+    assert!(answers[0]["outcome"] == "ok", "{answers:?}");
     assert!(
-        answers
-            .iter()
-            .all(|answer| *answer == answers[0] && answer["outcome"] == "ok"),
+        answers.iter().all(|answer| *answer == answers[0]),
         "{answers:?}"
     );
     assert_eq!(get(&client, "/v1/kv/s/storm").await.text(), "once");

@@ -185,11 +185,8 @@ async fn a_job_passes_leases_and_back_offs_and_dies_without_being_overtaken() {
             .iter()
             .any(|it| it.contains("queues.json") && it.contains("\"delayed\""))
     );
-    assert!(
-        !texts
-            .iter()
-            .any(|it| it.contains("secret-door") || it.contains("secret-€"))
-    );
+    assert!(!texts.iter().any(|it| it.contains("secret-door")));
+    assert!(!texts.iter().any(|it| it.contains("secret-€")));
 
     assert_eq!(
         ask(&admin, "POST", "queue/q/dead/retry", json!({ "all": true }))
@@ -490,7 +487,12 @@ async fn distant_worker(
 #[tokio::test]
 async fn the_command_ends_with_its_lease_after_a_slow_take() {
     let (dir, node, admin) = start().await;
-    put(&admin, "group=a", "touch begun; sleep 6.5; touch overran").await;
+    put(
+        &admin,
+        "group=a",
+        "echo $$ > pid; touch begun; sleep 6.5; touch overran",
+    )
+    .await;
     let (line, mut worker) = distant_worker(&node, Duration::from_secs(6), "9s").await;
     eventually("the start", async || {
         dir.path().join("begun").exists().then_some(())
@@ -499,7 +501,12 @@ async fn the_command_ends_with_its_lease_after_a_slow_take() {
 
     // The response took 3 s of the lease.
     line.set(State::Cut);
-    tokio::time::sleep(Duration::from_secs(8)).await;
+    let pid = fs::read_to_string(dir.path().join("pid")).unwrap();
+    let program = format!("/proc/{}/exe", pid.trim());
+    eventually("the end of the command", async || {
+        fs::read_link(&program).err()
+    })
+    .await;
     worker.kill().and_then(|()| worker.wait()).unwrap();
     assert!(!dir.path().join("overran").exists());
 }

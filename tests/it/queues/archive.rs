@@ -70,7 +70,7 @@ async fn archived_jobs_keep_their_ids_and_their_order_and_outlast_a_wrong_clock(
         get(&client, "alarms")
             .await
             .to_string()
-            .contains("after 30 days")
+            .contains(r#""code":"jobs_dead""#)
     })
     .await;
     let listed = get(&client, "queue/q/dead").await.to_string();

@@ -368,5 +368,6 @@ async fn a_million_held_ids_fit_into_memory_and_a_look_up_costs_about_a_get() {
         memory.iter().all(|[resident, _]| *resident <= 200),
         format!("{memory:?} MiB"),
     );
-    assert_speed(by_rate <= 1.5 && by_time <= 1.5, told);
+    assert_speed(by_rate <= 1.5, &told);
+    assert_speed(by_time <= 1.5, &told);
 }

@@ -518,7 +518,8 @@ async fn a_backlog_takes_no_memory_and_drains_faster_than_writes_come() {
         changes()
     );
     eprintln!("{told}; the log has {} bytes", sink["log_bytes"]);
-    assert_speed(memory[2] <= memory[1] + 50 && draining < writing, told);
+    assert_speed(memory[2] <= memory[1] + 50, &told);
+    assert_speed(draining < writing, &told);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1078,10 +1078,9 @@ mod long {
         async fn timed_ten_times_the_rows_cost_the_same_per_row() {
             let (small, small_mib) = measure(1).await;
             let (large, large_mib) = measure(10).await;
-            assert_speed(
-                large[0] <= small[0] * 1.5 && large[1] <= small[1] * 1.5,
-                format!("{large:.1?} µs against {small:.1?}"),
-            );
+            let measured = format!("{large:.1?} µs against {small:.1?}");
+            assert_speed(large[0] <= small[0] * 1.5, &measured);
+            assert_speed(large[1] <= small[1] * 1.5, &measured);
             assert!(
                 large_mib <= small_mib + 64,
                 "{large_mib} MiB against {small_mib}"

@@ -53,15 +53,10 @@ async fn the_airports_come_back_cell_for_cell_and_an_import_can_be_repeated() {
     };
     let file = airports();
     let file = file.to_str().unwrap();
-    let first = cli(&["import", "airports", file, "--key", "icao"]);
+    let first = cli(&["--json", "import", "airports", file, "--key", "icao"]);
     assert_eq!(first.code, 0, "{first:?}");
-    assert!(first.err.contains("bucket airports is new"), "{first:?}");
-    assert!(
-        first
-            .err
-            .contains("28298 rows: 28298 stored, 0 there already, 0 rejected"),
-        "{first:?}"
-    );
+    assert_eq!(first.json()["bucket_made"], true);
+    assert_eq!(counts(&first.json()), [ROWS, ROWS, 0, 0]);
 
     let (header, rows) = table(&airports());
     assert_eq!(rows.len() as u64, ROWS);
@@ -136,21 +131,13 @@ async fn check_repeated_imports(cli: impl Fn(&[&str]) -> Ended, device: &Client,
             .status,
         200
     );
-    let resumed = cli(&["import", "airports", file, "--key", "icao", "--resume"]);
-    assert!(
-        resumed
-            .err
-            .contains("28298 rows: 1 stored, 28297 there already"),
-        "{resumed:?}"
-    );
+    let resumed = cli(&[
+        "--json", "import", "airports", file, "--key", "icao", "--resume",
+    ]);
+    assert_eq!(counts(&resumed.json()), [ROWS, 1, ROWS - 1, 0]);
     assert_eq!(get(device, "/v1/kv/airports/EDDF").await.text(), "changed");
-    let replaced = cli(&["import", "airports", file, "--key", "icao"]);
-    assert!(
-        replaced
-            .err
-            .contains("28298 rows: 1 stored, 28297 there already"),
-        "{replaced:?}"
-    );
+    let replaced = cli(&["--json", "import", "airports", file, "--key", "icao"]);
+    assert_eq!(counts(&replaced.json()), [ROWS, 1, ROWS - 1, 0]);
 }
 
 #[tokio::test]
