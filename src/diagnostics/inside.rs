@@ -134,6 +134,9 @@ pub struct TaskView {
     pub busy_ms: u64,
     /// The percentage of one processor that these tasks used during `window_s`.
     pub busy_percent: f64,
+    /// How often the runtime has polled these tasks.
+    #[serde(default)]
+    pub polls: u64,
     /// The longest poll, during which no other task could use its thread.
     pub longest_ms: f64,
 }
@@ -448,6 +451,7 @@ fn task_view(stats: &TaskStats, busy_percent: f64) -> TaskView {
         since: (stats.since > WallTime::ZERO).then(|| stats.since.rfc3339()),
         failed_at: failure.map(|failure| failure.at.rfc3339()),
         failure: failure.map(|failure| failure.why.clone()),
+        polls: stats.turns,
         busy_ms: time::millis(stats.busy),
         busy_percent: (busy_percent * 100.0).round() / 100.0,
         longest_ms: (stats.longest.as_secs_f64() * 100_000.0).round() / 100.0,

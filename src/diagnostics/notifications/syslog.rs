@@ -493,7 +493,7 @@ mod tests {
             let mut log = Log::default();
             texts
                 .chars()
-                .for_each(|text| log.push(by.clone(), text.into(), None, Outcome::Noted));
+                .for_each(|text| drop(log.push(by.clone(), text.into(), None, Outcome::Noted)));
             log
         };
         assert_eq!(

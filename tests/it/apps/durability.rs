@@ -9,7 +9,7 @@ use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::api::{ask, get};
+use crate::support::api::{ask, get, until_task_has_run};
 use crate::support::apps::{Vendor, apply, set, set_disk_full, start_app};
 use crate::support::cluster::{Cluster, kill};
 use crate::support::objects::until;
@@ -165,9 +165,9 @@ async fn a_backup_during_a_migration_has_the_package_objects_and_files_of_one_mo
     .await;
     assert_eq!(account(&owner, "a", "add", ()).await.json()["result"], 102);
 
-    // Releasing the snapshot would not meet this reserve. The node considers that every 5 s.
+    // Releasing the snapshot would not meet this reserve.
     set_disk_full(&owner, &vendor.path("data"), true).await;
-    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    until_task_has_run(&owner, "snapshot", 1).await;
 
     let node = restored(
         &vendor.path("new"),

@@ -535,8 +535,7 @@ async fn only_an_admins_rollback_makes_a_closed_path_public_again() {
         assert_eq!(fetch(user, "GET", "/app/throw").await.status, 500);
     }
     until_alarm(&site.owner, "20 of its 20 calls failed", true).await;
-    // The app's health is checked every second.
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    api::until_task_has_run(&site.owner, "app health", 3).await;
     assert_eq!(
         fetch(&site.visitor(), "GET", "/app/open/who").await.status,
         401

@@ -1,11 +1,11 @@
 //! How a node is inside, as any node tells it: through the interface for programs and on the pages.
 
 use ringfort::diagnostics::logs;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::support::console::{Browser, live};
-use crate::support::members::{cluster, get, owned_by};
-use crate::support::{call, eventually};
+use crate::support::members::{cluster, get, owned_by, start};
+use crate::support::{bundle, call, eventually, settings};
 
 /// The task of a name.
 fn task<'v>(inside: &'v Value, name: &str) -> Option<&'v Value> {
@@ -317,4 +317,44 @@ async fn whoever_asks_most_is_shown_on_any_machine() {
             .contains("Busiest clients"),
         "nobody asks much there"
     );
+}
+
+#[tokio::test]
+async fn workers_show_their_state_and_last_error_in_the_api_the_console_and_the_bundle() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), "n1", None).await;
+    let inside = get(&node, "/v1/members/1/inside").await;
+    for worker in ["snmp", "queues", "sinks", "timers", "tasks", "site"] {
+        assert_eq!(task(&inside, worker).unwrap()["state"], "idle", "{worker}");
+    }
+    assert_eq!(task(&inside, "snmp").unwrap()["last_error"], Value::Null);
+
+    let socket = dir.path().join("no-agentx");
+    settings::set(&node, "snmp_master", socket.to_str().unwrap()).await;
+    let snmp = eventually("the error", async || {
+        let inside = get(&node, "/v1/members/1/inside").await;
+        task(&inside, "snmp")
+            .filter(|it| it["last_error_at"].is_string())
+            .cloned()
+    })
+    .await;
+    assert_eq!(snmp["state"], "active");
+    assert_eq!(snmp["failed"], 0, "an error is no panic");
+    assert!(
+        snmp["last_error"].to_string().contains("no-agentx"),
+        "{snmp}"
+    );
+
+    let admin = Browser::signed_in(&node, "admin", &["admin"]).await;
+    assert!(admin.page("/runtime").await.contains("no-agentx"));
+
+    let (_, files) = bundle::unpacked(&node, json!({})).await;
+    let (_, bytes) = files
+        .iter()
+        .find(|(name, _)| name.ends_with("machines.json"))
+        .unwrap();
+    let machines: Value = serde_json::from_slice(bytes).unwrap();
+    let snmp = task(&machines["machines"][0], "snmp").unwrap();
+    assert_eq!(snmp["state"], "active");
+    assert!(snmp["last_error"].to_string().contains("agentx"), "{snmp}");
 }

@@ -35,3 +35,19 @@ pub async fn three_vote(client: &Client) {
     })
     .await;
 }
+
+/// Waits until a lone node has run an internal task `times` more, to show what it does not do.
+pub async fn until_task_has_run(client: &Client, name: &str, times: u64) {
+    let mut first = None;
+    eventually(name, async || {
+        let inside = get(client, "members/1/inside").await;
+        let task = inside["tasks"]
+            .as_array()?
+            .iter()
+            .find(|it| it["name"] == name)?;
+        let polls = task["polls"].as_u64()?;
+        let has_run = polls >= *first.get_or_insert(polls) + times;
+        (has_run && task["state"] != "active").then_some(())
+    })
+    .await;
+}
