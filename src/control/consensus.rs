@@ -24,6 +24,13 @@ pub enum ProposeError {
     Unknown,
 }
 
+impl ProposeError {
+    pub(crate) fn unavailable(reason: &str) -> Self {
+        let reason = reason.to_owned();
+        Self::Unavailable { reason }
+    }
+}
+
 /// The future that [`Consensus::propose`] returns.
 pub type Proposal<'a> = Pin<Box<dyn Future<Output = Result<Applied, ProposeError>> + Send + 'a>>;
 

@@ -218,7 +218,7 @@ impl Group {
         let members = log
             .members()
             .unwrap_or_else(|| stored_snapshot.membership.members.clone());
-        if members.voters != Members::sole(me.0).voters {
+        if !members.is_sole_voter(me) {
             log.resign();
         }
 
@@ -435,7 +435,7 @@ impl Inner {
             .with_raft_state(membership)
             .await
             .map_err(raft_stopped)?;
-        if members.voters != Members::sole(self.me.0).voters {
+        if !members.is_sole_voter(self.me) {
             return Ok(());
         }
 

@@ -14,7 +14,7 @@ use crate::lane::fragments::OutgoingTransfers;
 use crate::log::Log;
 use crate::machine::View;
 use crate::match_index::MatchIndexes;
-use crate::message::{Request, RequestFrame, Response, ResponseFrame};
+use crate::message::{Request, Response, ResponseFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
@@ -105,11 +105,8 @@ impl Link {
         request: Request,
         timeout: Duration,
     ) -> Result<Response, LaneError> {
-        let frame = RequestFrame {
-            generation: self.generation(),
-            ask: request,
-        };
-        self.call(to, frame, timeout).await
+        let body = request.seal(self.generation());
+        self.call(to, body, timeout).await
     }
 
     /// Requests a peer's status. The request claims the highest generation, so that a peer of a
@@ -120,11 +117,7 @@ impl Link {
         to: NodeId,
         timeout: Duration,
     ) -> Result<Response, LaneError> {
-        let frame = RequestFrame {
-            generation: u64::MAX,
-            ask: Request::Status,
-        };
-        self.call(to, frame, timeout).await
+        self.call(to, Request::Status.seal(u64::MAX), timeout).await
     }
 
     /// The bytes per second of the last large request to a peer, if that was recent.
@@ -150,11 +143,9 @@ impl Link {
     async fn call(
         &self,
         to: NodeId,
-        request: RequestFrame,
+        mut body: Vec<u8>,
         mut timeout: Duration,
     ) -> Result<Response, LaneError> {
-        let mut body = request.seal();
-
         // An older release cannot assemble fragments, so it gets the whole request and more time.
         if body.len() > fragments::FRAGMENT_BYTES {
             if self.supports_level_four(to) {

@@ -20,7 +20,7 @@ use openraft::{
     AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, StorageError, StorageIOError,
     Vote,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::level_mark::LevelMark;
@@ -66,16 +66,12 @@ impl writer::Follower for GroupTracker {
         last: Sequence,
         group_end: Position,
     ) {
-        lock(&self.0).record_group(last, group_end);
+        self.0.lock().record_group(last, group_end);
     }
 
     fn refused(&mut self, _records: &[writer::RecordBytes], _last: Sequence) {
         // Refused records have no group, and their writer retries.
     }
-}
-
-fn lock(cache: &Mutex<LogCache>) -> MutexGuard<'_, LogCache> {
-    cache.lock()
 }
 
 /// The Raft log: a journal on disk, and its entries in memory. Clones share the log.
@@ -133,28 +129,28 @@ impl Log {
 
     /// The last entry in the log, or the last purged entry if the log is empty.
     pub fn last(&self) -> Option<EntryId> {
-        lock(&self.cache).last()
+        self.cache.lock().last()
     }
 
     /// The last entry known to be committed.
     pub fn committed(&self) -> Option<EntryId> {
-        lock(&self.cache).committed
+        self.cache.lock().committed
     }
 
     /// See [`LogCache::lineage`].
     pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
-        lock(&self.cache).lineage(state, applied)
+        self.cache.lock().lineage(state, applied)
     }
 
     /// This node's last vote.
     pub fn ballot(&self) -> Option<Ballot> {
-        lock(&self.cache).ballot
+        self.cache.lock().ballot
     }
 
     /// Makes a former leader win a new election before it leads again. Its journal may have been
     /// rolled back, so in its old term it could reuse the indexes of entries that it has lost.
     pub fn resign(&self) {
-        let mut cache = lock(&self.cache);
+        let mut cache = self.cache.lock();
         if let Some(ballot) = &mut cache.ballot
             && self.match_indexes.is_this_node(ballot.node)
         {
@@ -164,7 +160,7 @@ impl Log {
 
     /// The latest membership in the retained entries, if they have one.
     pub fn members(&self) -> Option<Members> {
-        lock(&self.cache).members().cloned()
+        self.cache.lock().members().cloned()
     }
 
     /// The number of the journal's last durable group.
@@ -174,18 +170,18 @@ impl Log {
 
     /// Bytes of records since the last snapshot, or since [`Log::reset_logged_bytes`].
     pub fn logged_bytes(&self) -> u64 {
-        lock(&self.cache).logged_bytes
+        self.cache.lock().logged_bytes
     }
 
     /// Bytes of the entries that are not known to be committed.
     pub fn uncommitted_bytes(&self) -> usize {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         cache.bytes_after(cache.committed)
     }
 
     /// Restarts the count of [`Log::logged_bytes`]. Call it when a snapshot is triggered.
     pub fn reset_logged_bytes(&self) {
-        lock(&self.cache).logged_bytes = 0;
+        self.cache.lock().logged_bytes = 0;
     }
 
     /// How long the current write has been waiting for the disk.
@@ -228,7 +224,7 @@ impl Log {
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, RaftStorageError> {
         self.writing_since
             .store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
-        lock(&self.cache).logged_bytes += records
+        self.cache.lock().logged_bytes += records
             .iter()
             .map(|record| record.len() as u64)
             .sum::<u64>();
@@ -285,7 +281,7 @@ impl RaftLogReader<Types> for Log {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
-        Ok(lock(&self.cache).entries(range, usize::MAX))
+        Ok(self.cache.lock().entries(range, usize::MAX))
     }
 
     async fn limited_get_log_entries(
@@ -293,7 +289,8 @@ impl RaftLogReader<Types> for Log {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry<Types>>, RaftStorageError> {
-        Ok(lock(&self.cache).entries(start..end, CONTROL_APPEND_BYTES_MAX))
+        let cache = self.cache.lock();
+        Ok(cache.entries(start..end, CONTROL_APPEND_BYTES_MAX))
     }
 }
 
@@ -301,7 +298,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, RaftStorageError> {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         let last_purged_log_id = cache.purged.map(Into::into);
         Ok(LogState {
             last_purged_log_id,
@@ -316,12 +313,12 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let ballot = Ballot::from(*vote);
         self.write(vec![Record::Ballot(ballot).seal()]).await?;
-        lock(&self.cache).ballot = Some(ballot);
+        self.cache.lock().ballot = Some(ballot);
         Ok(())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote<u64>>, RaftStorageError> {
-        Ok(lock(&self.cache).ballot.map(Into::into))
+        Ok(self.cache.lock().ballot.map(Into::into))
     }
 
     async fn save_committed(
@@ -334,7 +331,7 @@ impl RaftLogStorage<Types> for Log {
 
         // Verify openraft's commit index against our own table of match indexes.
         {
-            let mut cache = lock(&self.cache);
+            let mut cache = self.cache.lock();
             let last = cache.last().map(|id| id.index);
             if let Err(violation) =
                 self.match_indexes
@@ -360,7 +357,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId<u64>>, RaftStorageError> {
-        Ok(lock(&self.cache).committed.map(Into::into))
+        Ok(self.cache.lock().committed.map(Into::into))
     }
 
     /// openraft does nothing else until the callback runs, so this method waits until the entries
@@ -393,12 +390,12 @@ impl RaftLogStorage<Types> for Log {
             .collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first = entries.first().map(|entry| entry.log_id.index);
-        lock(&self.cache).append(entries.into_iter().zip(sizes));
+        self.cache.lock().append(entries.into_iter().zip(sizes));
 
         match self.write(records).await {
             Ok(sequences) => {
                 if let Some(first) = first {
-                    lock(&self.cache).set_sequences(first, &sequences);
+                    self.cache.lock().set_sequences(first, &sequences);
                 }
                 callback.log_io_completed(Ok(()));
                 Ok(())
@@ -411,7 +408,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn truncate(&mut self, since: LogId<u64>) -> Result<(), RaftStorageError> {
-        lock(&self.cache).truncate(since.index);
+        self.cache.lock().truncate(since.index);
         self.write(vec![Record::Truncate { since: since.index }.seal()])
             .await
             .map(drop)
@@ -425,7 +422,7 @@ impl RaftLogStorage<Types> for Log {
             .map_err(write_error)?;
 
         let base = {
-            let mut cache = lock(&self.cache);
+            let mut cache = self.cache.lock();
             cache.purge(upto.into());
             Base {
                 purged: upto.into(),
@@ -437,7 +434,7 @@ impl RaftLogStorage<Types> for Log {
         // Once the base record is durable, the journal may drop what precedes the oldest position
         // that a replay needs.
         let sequences = self.write(vec![Record::Base(base).seal()]).await?;
-        if let Some(position) = lock(&self.cache).oldest_needed(&sequences) {
+        if let Some(position) = self.cache.lock().oldest_needed(&sequences) {
             self.journal.prove(position);
         }
         Ok(())

@@ -23,7 +23,7 @@ use crate::level_mark::LevelMark;
 use crate::match_index::MatchIndexes;
 use crate::snapshot;
 use crate::snapshot::SnapshotWriter;
-use crate::types::{ApplyResult, EntryId, MembershipEntry, Types};
+use crate::types::{ApplyResult, EntryId, MembershipEntry, Types, index_after};
 use ringfort_proto::access::audit;
 use ringfort_proto::control::State;
 
@@ -47,7 +47,7 @@ impl View {
         state: Arc<State>,
     ) -> Self {
         Self {
-            next: last.map_or(0, |id| id.index + 1),
+            next: index_after(last),
             state,
             last,
             membership,
@@ -377,12 +377,9 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let stored = blocking::run(move || read_current(&writer))
             .await
             .map_err(read_error)??;
-        Ok(match stored {
-            Some(stored) => stored,
-            None => Snapshot {
-                meta: SnapshotMeta::default(),
-                snapshot: Box::new(Cursor::new(Vec::new())),
-            },
-        })
+        Ok(stored.unwrap_or_else(|| Snapshot {
+            meta: SnapshotMeta::default(),
+            snapshot: Box::new(Cursor::new(Vec::new())),
+        }))
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Instant;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::types::{Ballot, EntryId, Members};
@@ -65,10 +65,6 @@ impl MatchIndexes {
         }
     }
 
-    fn table(&self) -> MutexGuard<'_, MatchTable> {
-        self.table.lock()
-    }
-
     /// Whether `node` is this node.
     pub fn is_this_node(&self, node: u64) -> bool {
         self.me == node
@@ -77,7 +73,7 @@ impl MatchIndexes {
     /// Records that `node` responded to a request that was sent at `sent_at` under this ballot, and
     /// that it has all entries up to `last`.
     pub fn record_response(&self, ballot: Ballot, node: u64, last: Option<u64>, sent_at: Instant) {
-        let mut table = self.table();
+        let mut table = self.table.lock();
         // A response may arrive after this node has been elected again.
         if table.ballot.is_some_and(|known| known.term > ballot.term) {
             return;
@@ -100,7 +96,7 @@ impl MatchIndexes {
 
     /// Sets the applied membership.
     pub fn set_members(&self, members: Members) {
-        self.table().members = members;
+        self.table.lock().members = members;
     }
 
     /// Checks that a majority has an entry that is about to be committed. Only the leader can check
@@ -117,7 +113,7 @@ impl MatchIndexes {
             return Ok(());
         }
 
-        let table = self.table();
+        let table = self.table.lock();
         let members = members.unwrap_or(&table.members);
         let has_entry = |node: u64| {
             let match_index = if node == self.me {
@@ -149,7 +145,7 @@ impl MatchIndexes {
         members: &Members,
         now: Instant,
     ) -> Option<Instant> {
-        let table = self.table();
+        let table = self.table.lock();
         let acked_at = |node: u64| {
             if node == self.me {
                 Some(now)

@@ -232,6 +232,17 @@ pub struct Status {
     pub generation: u64,
 }
 
+impl Request {
+    /// Encodes this request in a frame of the given generation.
+    pub(crate) fn seal(self, generation: u64) -> Vec<u8> {
+        RequestFrame {
+            generation,
+            ask: self,
+        }
+        .seal()
+    }
+}
+
 impl RequestFrame {
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, REQUEST_CONTEXT, self)

@@ -14,9 +14,9 @@ use crate::lane::{LaneError, RaftLane};
 use crate::log::SIZES;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
-use crate::message::{Comparison, Request, RequestFrame, Response, ResponseFrame, Status};
+use crate::message::{Comparison, Request, Response, ResponseFrame, Status};
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry};
+use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry, index_after};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
@@ -76,12 +76,8 @@ fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
 /// than the node's data or the copy of the control state.
 fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
     if is_outdated(dir)? {
-        let reason =
-            "it is older than the stored data, which has buckets that it does not know".to_owned();
-        return Err(JournalError::Corrupt {
-            place: "the control directory".to_owned(),
-            reason,
-        });
+        let reason = "it is older than the stored data, which has buckets that it does not know";
+        return Err(corrupt_directory(reason));
     }
 
     // Read the copy first, because on a running node it could overtake a journal that was read
@@ -112,15 +108,19 @@ fn read_files(dir: &Path) -> Result<ControlFiles, JournalError> {
             .last()
             .is_none_or(|last| last.index < last_in_copy.index)
     {
-        return Err(JournalError::Corrupt {
-            place: "the control directory".to_owned(),
-            reason: format!(
-                "it ends before entry {}, which this node has applied",
-                last_in_copy.index
-            ),
-        });
+        return Err(corrupt_directory(format!(
+            "it ends before entry {}, which this node has applied",
+            last_in_copy.index
+        )));
     }
     Ok(files)
+}
+
+fn corrupt_directory(reason: impl Into<String>) -> JournalError {
+    JournalError::Corrupt {
+        place: "the control directory".to_owned(),
+        reason: reason.into(),
+    }
 }
 
 impl ControlFiles {
@@ -128,7 +128,7 @@ impl ControlFiles {
     /// survivor cannot determine whether they were.
     fn state(&self) -> State {
         let mut current = self.snapshot.clone();
-        let next_index = current.last.map_or(0, |id| id.index + 1);
+        let next_index = index_after(current.last);
         for entry in self.cache.entries(next_index.., usize::MAX) {
             salvage::apply(&mut current, &LogEntry::from(&entry));
         }
@@ -170,12 +170,11 @@ pub fn read_survivor(dir: &Path) -> Result<SurvivorState, JournalError> {
     let committed = files.cache.committed.max(files.snapshot.last);
 
     let state = files.state();
-    let next = |id: Option<EntryId>| id.map_or(0, |id| id.index + 1);
     let history = History::clone(&state.sections.history);
     let lineage = Lineage {
         history,
-        applied: next(committed),
-        end: next(files.last()),
+        applied: index_after(committed),
+        end: index_after(files.last()),
     };
 
     Ok(SurvivorState {
@@ -203,33 +202,15 @@ pub async fn request_status(
     generation: u64,
     timeout: Duration,
 ) -> Result<PeerStatus, LaneError> {
-    let request = RequestFrame {
-        generation,
-        ask: Request::Status,
-    };
-    let body = request.seal();
-    let bytes = lane.call(to, body, timeout).await?;
-    let response = ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)?;
-
-    match response.answer {
-        Response::Over => Ok(PeerStatus::Later),
-        _ if response.generation > generation => Ok(PeerStatus::Later),
-        Response::Status(status) => Ok(PeerStatus::Status(status)),
-        Response::Vote { .. }
-        | Response::Appended(_)
-        | Response::Piece(_)
-        | Response::PieceFromStart
-        | Response::Proposed(_)
-        | Response::PreVoteGranted(_)
-        | Response::ReadIndex(_)
-        | Response::Contact { .. }
-        | Response::Ack
-        | Response::HasLostVote(_)
-        | Response::NotIntroduced
-        | Response::Diverged
-        | Response::Compared(_)
-        | Response::Unable(_) => Err(LaneError::NoAnswer),
+    let response = call(lane, to, Request::Status.seal(generation), timeout).await?;
+    if response.answer == Response::Over || response.generation > generation {
+        return Ok(PeerStatus::Later);
     }
+
+    let Response::Status(status) = response.answer else {
+        return Err(LaneError::NoAnswer);
+    };
+    Ok(PeerStatus::Status(status))
 }
 
 /// Whether a peer confirms that it has lost its vote. A peer that does not confirm it counts as a
@@ -240,11 +221,8 @@ pub async fn confirms_lost_vote(
     generation: u64,
     timeout: Duration,
 ) -> bool {
-    let request = RequestFrame {
-        generation,
-        ask: Request::HasLostVote,
-    };
-    call(lane, to, request, timeout).await == Some(Response::HasLostVote(true))
+    let response = call(lane, to, Request::HasLostVote.seal(generation), timeout).await;
+    response.is_ok_and(|response| response.answer == Response::HasLostVote(true))
 }
 
 /// Compares a peer's history with that of a stopped node. Returns `None` if the peer does not
@@ -255,11 +233,9 @@ pub async fn compare(
     survivor: &SurvivorState,
     timeout: Duration,
 ) -> Option<Comparison> {
-    let request = RequestFrame {
-        generation: survivor.state.generation,
-        ask: Request::Compare(survivor.lineage.clone()),
-    };
-    let Response::Compared(comparison) = call(lane, to, request, timeout).await? else {
+    let body = Request::Compare(survivor.lineage.clone()).seal(survivor.state.generation);
+    let response = call(lane, to, body, timeout).await.ok()?;
+    let Response::Compared(comparison) = response.answer else {
         return None;
     };
     Some(*comparison)
@@ -268,12 +244,11 @@ pub async fn compare(
 async fn call(
     lane: &dyn RaftLane,
     to: NodeId,
-    request: RequestFrame,
+    body: Vec<u8>,
     timeout: Duration,
-) -> Option<Response> {
-    let bytes = lane.call(to, request.seal(), timeout).await.ok()?;
-    let frame = ResponseFrame::unseal(&bytes)?;
-    Some(frame.answer)
+) -> Result<ResponseFrame, LaneError> {
+    let bytes = lane.call(to, body, timeout).await?;
+    ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)
 }
 
 /// Makes this node the only voter of its group, with all its entries, after the majority is
@@ -292,7 +267,7 @@ pub fn recover(
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
 
     // Begin a new branch of the history, so that a node with more entries detects the fork.
-    state.add_to_history(files.last().map_or(0, |id| id.index + 1), Some(tag));
+    state.add_to_history(index_after(files.last()), Some(tag));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io {
             doing: "recovering the control group",

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{io, thread};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -112,10 +112,6 @@ impl SnapshotWriter {
         &self.path
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, WriterState> {
-        self.state.lock()
-    }
-
     /// Starts writing a snapshot after any write in progress, and returns a receiver for the
     /// result. The write is skipped if this writer has already stored a newer snapshot. Fails if
     /// the writer is closed or no thread can be started.
@@ -124,7 +120,7 @@ impl SnapshotWriter {
         last: Option<EntryId>,
         bytes: impl FnOnce() -> Vec<u8> + Send + 'static,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
-        let mut state = self.lock_state();
+        let mut state = self.state.lock();
         let previous_write = match std::mem::replace(&mut *state, WriterState::Idle) {
             WriterState::Closed => {
                 *state = WriterState::Closed;
@@ -154,7 +150,7 @@ impl SnapshotWriter {
 
     /// Waits for the write in progress and refuses further ones.
     pub fn close(&self) {
-        let state = std::mem::replace(&mut *self.lock_state(), WriterState::Closed);
+        let state = std::mem::replace(&mut *self.state.lock(), WriterState::Closed);
         if let WriterState::Writing(thread) = state {
             join_writer(thread);
         }

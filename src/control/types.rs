@@ -48,6 +48,11 @@ pub struct EntryId {
     pub index: u64,
 }
 
+/// The index that follows `last`, which is 0 in an empty log.
+pub(crate) fn index_after(last: Option<EntryId>) -> u64 {
+    last.map_or(0, |id| id.index + 1)
+}
+
 impl From<LogId<u64>> for EntryId {
     fn from(id: LogId<u64>) -> Self {
         Self {
@@ -123,6 +128,17 @@ impl Members {
         let learners: BTreeMap<u64, EmptyNode> =
             self.learners.iter().map(|id| (*id, EmptyNode {})).collect();
         Some(Membership::new(self.voters.clone(), learners))
+    }
+
+    /// Whether `node` is the only voter. There may be learners.
+    pub(crate) fn is_sole_voter(&self, node: NodeId) -> bool {
+        self.voters == Self::sole(node.0).voters
+    }
+
+    /// The voters of all sets, without `me`.
+    pub(crate) fn other_voters(&self, me: NodeId) -> BTreeSet<NodeId> {
+        let voters = self.voters.iter().flatten().copied().map(NodeId);
+        voters.filter(|node| *node != me).collect()
     }
 
     /// Returns the voter sets as `NodeId`s.

@@ -23,3 +23,20 @@ pub enum Applied {
     /// A document has a new version with this number.
     VersionAdded(u64),
 }
+
+impl Applied {
+    pub(crate) fn changed_if(has_changed: bool) -> Self {
+        if has_changed {
+            Self::Changed
+        } else {
+            Self::Unchanged
+        }
+    }
+
+    /// Sets a field of the state, and returns whether that has changed it.
+    pub(crate) fn assign<T: PartialEq>(field: &mut T, value: T) -> Self {
+        let applied = Self::changed_if(*field != value);
+        *field = value;
+        applied
+    }
+}

@@ -108,6 +108,12 @@ pub struct Token {
     pub expires_ms: Option<u64>,
 }
 
+impl Token {
+    fn is_valid_at(&self, now_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires_ms| now_ms < expires_ms)
+    }
+}
+
 /// A person who signs in to the console.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {

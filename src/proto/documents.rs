@@ -344,11 +344,7 @@ impl Documents {
                     .get_mut(&name)
                     .and_then(|document| document.version_mut(number));
                 let body = version.and_then(|version| version.content.as_mut()?.body.take());
-                Ok(if body.is_some() {
-                    Applied::Changed
-                } else {
-                    Applied::Unchanged
-                })
+                Ok(Applied::changed_if(body.is_some()))
             }
             DocumentCommand::Restore {
                 name,

@@ -124,6 +124,13 @@ pub enum Reason {
     VersionNeeded,
 }
 
+impl Refused {
+    pub(crate) fn not_found(what: Word, name: impl Into<String>) -> Self {
+        let name = name.into();
+        Self::NotFound { what, name }
+    }
+}
+
 impl Reason {
     pub fn because(self, text: impl Into<String>) -> Refused {
         Refused::Rejected {

@@ -12,7 +12,7 @@ use crate::group::{Group, Inner};
 use crate::machine;
 use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
 use crate::random::random_u64;
-use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry};
+use crate::types::{Ballot, EntryId, LogEntry, MembershipEntry, index_after};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TIMEOUT};
@@ -88,16 +88,6 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     false
 }
 
-/// The fields of [`Request::Piece`].
-struct SnapshotChunk {
-    ballot: Ballot,
-    last: Option<EntryId>,
-    membership: MembershipEntry,
-    offset: u64,
-    bytes: Blob,
-    done: bool,
-}
-
 impl Inner {
     /// Checks a request and passes it to its handler. The order of the arms matters: those that
     /// refuse a request come before the one that handles it.
@@ -152,15 +142,8 @@ impl Inner {
                 bytes,
                 done,
             } if names_sender(ballot) => {
-                let chunk = SnapshotChunk {
-                    ballot,
-                    last,
-                    membership,
-                    offset,
-                    bytes,
-                    done,
-                };
-                self.handle_snapshot_chunk(chunk).await
+                self.handle_snapshot_chunk(ballot, last, membership, offset, bytes, done)
+                    .await
             }
             Request::StillLeads(ballot) if names_sender(ballot) => {
                 self.reset_election_timer(ballot);
@@ -250,7 +233,7 @@ impl Inner {
 
     fn handle_contact(&self) -> Response {
         // Read the commit index first, because the contact age does not cover later commits.
-        let next = self.log.committed().map_or(0, |id| id.index + 1);
+        let next = index_after(self.log.committed());
 
         if self.leader_ballot().is_some()
             && let Some(age) = self.contact_age()
@@ -344,16 +327,15 @@ impl Inner {
         })
     }
 
-    async fn handle_snapshot_chunk(&self, chunk: SnapshotChunk) -> Response {
-        let SnapshotChunk {
-            ballot,
-            last,
-            membership,
-            offset,
-            bytes,
-            done,
-        } = chunk;
-
+    async fn handle_snapshot_chunk(
+        &self,
+        ballot: Ballot,
+        last: Option<EntryId>,
+        membership: MembershipEntry,
+        offset: u64,
+        bytes: Blob,
+        done: bool,
+    ) -> Response {
         let end = offset.saturating_add(bytes.0.len() as u64);
         if end > CONTROL_STATE_BYTES_MAX as u64 {
             return unable("this snapshot is larger than a control state may be");
@@ -407,7 +389,7 @@ fn chunk_meta(
 fn are_consecutive(before: Option<EntryId>, entries: &[LogEntry]) -> bool {
     let mut previous = before;
     for entry in entries {
-        let expected_index = previous.map_or(0, |id| id.index + 1);
+        let expected_index = index_after(previous);
         if entry.id.index != expected_index || Some(entry.id) <= previous {
             return false;
         }

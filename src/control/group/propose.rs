@@ -14,6 +14,7 @@ use crate::group::{Group, Inner};
 use crate::lane::{LaneError, transfer_time};
 use crate::message::{Proposed, Request, Response};
 use crate::task::spawn;
+use crate::types::index_after;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
@@ -54,9 +55,7 @@ impl Group {
     /// it in time.
     pub async fn catch_up(&self) -> Result<(), ProposeError> {
         let inner = &self.0;
-        let unavailable = |reason: &str| ProposeError::Unavailable {
-            reason: reason.to_owned(),
-        };
+        let unavailable = ProposeError::unavailable;
 
         let next = match inner.leader() {
             Some(leader) if leader == inner.me.0 => inner
@@ -112,16 +111,12 @@ impl Inner {
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
         let deadline = time::mono() + CONTROL_TIMEOUT;
         let Ok(_permit) = Arc::clone(&self.proposal_permits).try_acquire_owned() else {
-            return Err(ProposeError::Unavailable {
-                reason: TOO_MANY.to_owned(),
-            });
+            return Err(ProposeError::unavailable(TOO_MANY));
         };
 
         let bytes = codec::seal(0, b"", &command).len();
         if bytes > CONTROL_COMMAND_BYTES_MAX {
-            return Err(ProposeError::Unavailable {
-                reason: TOO_LARGE.to_owned(),
-            });
+            return Err(ProposeError::unavailable(TOO_LARGE));
         }
 
         loop {
@@ -153,9 +148,7 @@ impl Inner {
                     } else {
                         NO_LEADER
                     };
-                    return Err(ProposeError::Unavailable {
-                        reason: reason.to_owned(),
-                    });
+                    return Err(ProposeError::unavailable(reason));
                 }
                 Proposed::NotLeader => self.wait_for_new_leader(leader, deadline).await,
             }
@@ -226,7 +219,7 @@ impl Inner {
             let guard = timeout(time_left(deadline), lock.write()).await.ok()?;
 
             // A command whose commit has timed out is in the log, and no longer holds the lock.
-            let next = self.last().map_or(0, |last| last.index + 1);
+            let next = index_after(self.last());
             let is_applied = self.wait_until_applied(next, time_left(deadline)).await;
             is_applied.then_some(ProposalTurn::Exclusive(guard))
         } else {

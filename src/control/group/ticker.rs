@@ -92,7 +92,7 @@ impl Ticker {
 
         // A node may lack a leader because its peers have another history.
         if !group.has_live_leader() && is_due(&mut self.compared_at, COMPARE_INTERVAL) {
-            for peer in other_voters(group, &members).into_iter().map(NodeId) {
+            for peer in members.other_voters(group.me) {
                 if group.link.supports_level_four(peer) {
                     spawn("control contact", Arc::clone(group).compare_with(peer));
                 }
@@ -156,7 +156,7 @@ impl Ticker {
         if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled_for)
             && is_due(&mut self.heartbeat_sent_at, CONTROL_HEARTBEAT)
         {
-            for to in other_voters(group, members) {
+            for to in members.other_voters(group.me) {
                 spawn_heartbeat(group, to, Request::StillLeads(ballot));
             }
         }
@@ -171,19 +171,6 @@ impl Ticker {
     }
 }
 
-fn other_voters(group: &Inner, members: &Members) -> Vec<u64> {
-    let mut voters: Vec<_> = members
-        .voters
-        .iter()
-        .flatten()
-        .copied()
-        .filter(|node| *node != group.me.0)
-        .collect();
-    voters.sort_unstable();
-    voters.dedup();
-    voters
-}
-
 /// Advances the election timer, and starts a pre-vote or an election if one is due.
 fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
     let step =
@@ -195,7 +182,7 @@ fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
         None => {}
         Some(ElectionAction::Elect) => start_election(group),
         Some(ElectionAction::SendPreVote { attempt }) => {
-            for to in other_voters(group, members) {
+            for to in members.other_voters(group.me) {
                 spawn("election", request_pre_vote(Arc::clone(group), to, attempt));
             }
         }
@@ -211,14 +198,14 @@ fn start_election(group: &Arc<Inner>) {
 }
 
 /// Requests one voter's pre-vote, and starts the election if that completes a majority.
-async fn request_pre_vote(group: Arc<Inner>, to: u64, attempt: u64) {
+async fn request_pre_vote(group: Arc<Inner>, to: NodeId, attempt: u64) {
     let request = Request::PreVoteCheck { last: group.last() };
-    let response = group.link.send(NodeId(to), request, CONTROL_LEASE).await;
+    let response = group.link.send(to, request, CONTROL_LEASE).await;
 
     if matches!(response, Ok(Response::PreVoteGranted(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
         let step = group.election_timer().handle_pre_vote_grant(
-            NodeId(to),
+            to,
             attempt,
             Uptime::now().as_millis(),
             &voters,
@@ -267,9 +254,9 @@ async fn request_contact(group: Arc<Inner>, leader: u64) {
 }
 
 /// Sends a heartbeat request in the background, and ignores the response.
-fn spawn_heartbeat(group: &Arc<Inner>, to: u64, request: Request) {
+fn spawn_heartbeat(group: &Arc<Inner>, to: NodeId, request: Request) {
     let link = Arc::clone(&group.link);
     spawn("heartbeat", async move {
-        link.send(NodeId(to), request, CONTROL_HEARTBEAT).await
+        link.send(to, request, CONTROL_HEARTBEAT).await
     });
 }

@@ -9,13 +9,13 @@ use futures_util::future::join_all;
 
 use crate::group::{Group, Inner};
 use crate::message::Status;
-use crate::types::{Ballot, Members};
+use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::durability::VoteGuard;
 
 impl Group {
     pub fn has_other_voters(&self) -> bool {
-        self.0.members().voters != Members::sole(self.0.me.0).voters
+        !self.0.members().is_sole_voter(self.0.me)
     }
 
     /// The number of the last durable group of the control journal.
@@ -57,7 +57,7 @@ impl Group {
     /// replaced.
     async fn poll_voters(&self, timeout: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
         let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
-        let mut voters = self.other_voters(&self.0.members());
+        let mut voters = self.0.members().other_voters(self.0.me);
 
         loop {
             let missing = voters
@@ -78,20 +78,9 @@ impl Group {
             // The newest log may name further voters, which the next round polls.
             statuses.extend(responses);
             if let Some(newest) = statuses.values().max_by_key(|status| status.last) {
-                voters = self.other_voters(&newest.members);
+                voters = newest.members.other_voters(self.0.me);
             }
         }
-    }
-
-    fn other_voters(&self, members: &Members) -> BTreeSet<NodeId> {
-        members
-            .voters
-            .iter()
-            .flatten()
-            .copied()
-            .map(NodeId)
-            .filter(|node| *node != self.0.me)
-            .collect()
     }
 }
 

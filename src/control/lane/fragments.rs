@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 
 use crate::lane::{LaneError, RaftLane, exchange};
-use crate::message::{CONTROL_MESSAGE_BYTES_MAX, Request, RequestFrame, Response};
+use crate::message::{CONTROL_MESSAGE_BYTES_MAX, Request, Response};
 use crate::random::random_u64;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -53,13 +53,7 @@ impl OutgoingTransfers {
         let transfer = random_u64();
 
         // The generation is 0 here, because the peer checks only that of the assembled request.
-        let seal = |request| {
-            RequestFrame {
-                generation: 0,
-                ask: request,
-            }
-            .seal()
-        };
+        let seal = |request: Request| request.seal(0);
 
         let fragments: Vec<Vec<u8>> = (0..)
             .step_by(FRAGMENT_BYTES)

@@ -7,7 +7,7 @@ use std::ops::RangeBounds;
 use openraft::{Entry, EntryPayload};
 
 use crate::log::record::{Base, Record};
-use crate::types::{Ballot, EntryId, Members, Types};
+use crate::types::{Ballot, EntryId, Members, Types, index_after};
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, Lineage};
 use ringfort_store::journal::writer::Sequence;
@@ -138,9 +138,8 @@ impl LogCache {
     /// snapshot and the log. A log that ends before the snapshot stays as it is, so that openraft
     /// purges it and the journal gets the `Base`.
     pub fn finish_replay(&mut self) -> Result<(), JournalError> {
-        let next_index = |id: Option<EntryId>| id.map_or(0, |id| id.index + 1);
-        if next_index(self.purged) > next_index(self.snapshot) {
-            let last = next_index(self.purged) - 1;
+        if index_after(self.purged) > index_after(self.snapshot) {
+            let last = index_after(self.purged) - 1;
             return Err(corrupt(format!(
                 "entries up to {last} are in a snapshot that is not there"
             )));
@@ -148,7 +147,7 @@ impl LogCache {
 
         // As in `bridge_gap`, a gap before the first entry is valid if the snapshot covers it.
         if let Some(&first) = self.entries.keys().next()
-            && first != next_index(self.purged)
+            && first != index_after(self.purged)
         {
             match self.snapshot {
                 Some(snapshot) if first <= snapshot.index + 1 => self.purge(snapshot),
@@ -165,7 +164,7 @@ impl LogCache {
     /// The total size of the records of the entries after `id`.
     pub fn bytes_after(&self, id: Option<EntryId>) -> usize {
         self.entries
-            .range(id.map_or(0, |id| id.index + 1)..)
+            .range(index_after(id)..)
             .map(|(_, logged_entry)| logged_entry.bytes)
             .sum()
     }
@@ -227,7 +226,7 @@ impl LogCache {
         Lineage {
             history,
             applied,
-            end: self.last().map_or(0, |id| id.index + 1).max(applied),
+            end: index_after(self.last()).max(applied),
         }
     }
 

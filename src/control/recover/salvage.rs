@@ -13,15 +13,18 @@ use std::sync::Arc;
 
 use crate::log::record::Record;
 use crate::recover::{
-    Evidence, FindEvidence, examine, finish_interrupted_replace, is_outdated, new_group, replace,
+    Evidence, FindEvidence, corrupt_directory, examine, finish_interrupted_replace, is_outdated,
+    new_group, replace,
 };
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, EntryContent, EntryId, LogEntry, Members, MembershipEntry};
+use crate::types::{
+    Ballot, EntryContent, EntryId, LogEntry, Members, MembershipEntry, index_after,
+};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
-use ringfort_proto::access::audit::{Attribution, Via};
+use ringfort_proto::access::audit::Attribution;
 use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::replay::LossyReplay;
@@ -237,7 +240,7 @@ impl DamagedDirectory {
 
         // As the only voter this node would lead at once, without the entries that its peers have.
         // So it starts as a learner.
-        if start.membership.members.voters == Members::sole(me.0).voters {
+        if start.membership.members.is_sole_voter(me) {
             let voters = vec![others.iter().map(|node| node.0).collect()];
             start.membership.members = Members {
                 voters,
@@ -295,7 +298,7 @@ impl DamagedDirectory {
         }
 
         // Entries may also be missing at the end of the log.
-        repair.skip_to(self.committed.map_or(0, |id| id.index + 1), self.identity)?;
+        repair.skip_to(index_after(self.committed), self.identity)?;
         if !self.has_intact_end || repair.current.state.cluster_identity.is_none() {
             let since = repair.current.state.last_change();
             repair.lost.push(format!(
@@ -337,13 +340,7 @@ impl DamagedDirectory {
             .map(String::as_str)
             .collect::<Vec<_>>()
             .join("; ");
-        let at_ms = WallTime::now().as_millis();
-        let by = Attribution {
-            name: "local owner".to_owned(),
-            via: Via::Local,
-            from: None,
-            at_ms,
-        };
+        let by = Attribution::local("local owner", WallTime::now().as_millis());
         let losses = if lost.is_empty() { "nothing" } else { &named };
         state.audit_recovery(
             by,
@@ -508,7 +505,7 @@ fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) 
 }
 
 fn next_index(snapshot: &Snapshot) -> u64 {
-    snapshot.last.map_or(0, |id| id.index + 1)
+    index_after(snapshot.last)
 }
 
 /// Applies an entry as the state machine does.
@@ -533,19 +530,12 @@ pub(super) fn apply(snapshot: &mut Snapshot, entry: &LogEntry) {
 }
 
 fn other_members(state: &State, me: Option<NodeId>) -> BTreeSet<NodeId> {
-    state
-        .members
-        .keys()
-        .copied()
-        .filter(|node| Some(*node) != me && state.member(*node).is_some())
-        .collect()
+    let members = state.current_members().map(|(node, _)| node);
+    members.filter(|node| Some(*node) != me).collect()
 }
 
 fn peers_unknown() -> JournalError {
     let reason = "it is damaged, and `control.copy` does not name the other machines, which have the control state; \
                   `ringfort remove` this machine there, and let it join again with an empty data directory";
-    JournalError::Corrupt {
-        place: "the control directory".to_owned(),
-        reason: reason.to_owned(),
-    }
+    corrupt_directory(reason)
 }

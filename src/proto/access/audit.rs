@@ -58,6 +58,18 @@ pub struct Attribution {
     pub at_ms: u64,
 }
 
+impl Attribution {
+    /// An author who has used the control socket, or the files of a stopped node.
+    pub fn local(name: &str, at_ms: u64) -> Self {
+        Self {
+            name: name.to_owned(),
+            via: Via::Local,
+            from: None,
+            at_ms,
+        }
+    }
+}
+
 /// The result of a command. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -107,6 +119,13 @@ impl Entry {
             hash: [0; 32],
             record,
             is_derived,
+        }
+    }
+
+    fn anchor(&self) -> Anchor {
+        Anchor {
+            seq: self.seq,
+            hash: self.hash,
         }
     }
 
@@ -231,10 +250,7 @@ impl Log {
     /// The last entry, or the anchor if there is none.
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
-        last.map_or(self.anchor, |entry| Anchor {
-            seq: entry.seq,
-            hash: entry.hash,
-        })
+        last.map_or(self.anchor, Entry::anchor)
     }
 
     /// Adds an entry and returns it. Drops the oldest chunk once the rest holds
@@ -255,10 +271,7 @@ impl Log {
         let oldest = self.chunks.first();
         if oldest.is_some_and(|oldest| kept - oldest.len() >= AUDIT_ENTRIES_MAX) {
             let dropped = self.chunks.remove(0);
-            self.anchor = dropped.last().map_or(self.anchor, |entry| Anchor {
-                seq: entry.seq,
-                hash: entry.hash,
-            });
+            self.anchor = dropped.last().map_or(self.anchor, Entry::anchor);
         }
         entry
     }
@@ -311,10 +324,7 @@ impl Log {
             {
                 return Err(entry.seq);
             }
-            previous = Anchor {
-                seq: entry.seq,
-                hash: entry.hash,
-            };
+            previous = entry.anchor();
         }
         Ok(())
     }

@@ -170,10 +170,7 @@ impl State {
     ) -> Result<(), Refused> {
         match self.users.get(name) {
             Some(user) if user.password_hash == password_hash => Ok(()),
-            Some(_) | None => Err(Refused::NotFound {
-                what: "user",
-                name: name.to_owned(),
-            }),
+            Some(_) | None => Err(Refused::not_found("user", name)),
         }
     }
 
@@ -182,11 +179,7 @@ impl State {
         name: String,
         password_hash: String,
     ) -> Result<Applied, Refused> {
-        let Some(user) = self.users.get_mut(&name) else {
-            return Err(Refused::NotFound { what: "user", name });
-        };
-
-        user.password_hash = password_hash;
+        self.user_mut(&name)?.password_hash = password_hash;
         // Anyone who knew the old password is signed out.
         self.sessions.retain(|_, session| session.user != name);
         Ok(Applied::Changed)
@@ -194,7 +187,7 @@ impl State {
 
     pub(super) fn remove_user(&mut self, name: String) -> Result<Applied, Refused> {
         if self.users.remove(&name).is_none() {
-            return Err(Refused::NotFound { what: "user", name });
+            return Err(Refused::not_found("user", name));
         }
 
         self.sessions.retain(|_, session| session.user != name);
@@ -212,11 +205,7 @@ impl State {
         name: String,
         made_ms: u64,
     ) -> Result<Applied, Refused> {
-        let Some(user) = self.users.get_mut(&name) else {
-            return Err(Refused::NotFound { what: "user", name });
-        };
-
-        user.made_ms = made_ms;
+        self.user_mut(&name)?.made_ms = made_ms;
         Ok(Applied::Changed)
     }
 
@@ -227,7 +216,7 @@ impl State {
     ) -> Result<Applied, Refused> {
         check_groups(&groups)?;
         if !self.users.contains_key(&name) {
-            return Err(Refused::NotFound { what: "user", name });
+            return Err(Refused::not_found("user", name));
         }
         if *self.groups_of(&name) == groups {
             return Ok(Applied::Unchanged);
@@ -246,14 +235,7 @@ impl State {
         name: String,
         scopes: Vec<Scope>,
     ) -> Result<Applied, Refused> {
-        match self.users.get_mut(&name) {
-            Some(user) if user.scopes == scopes => Ok(Applied::Unchanged),
-            Some(user) => {
-                user.scopes = scopes;
-                Ok(Applied::Changed)
-            }
-            None => Err(Refused::NotFound { what: "user", name }),
-        }
+        Ok(Applied::assign(&mut self.user_mut(&name)?.scopes, scopes))
     }
 
     pub(super) fn add_session(
@@ -262,10 +244,7 @@ impl State {
         session: Session,
     ) -> Result<Applied, Refused> {
         let Some(user) = self.users.get(&session.user) else {
-            return Err(Refused::NotFound {
-                what: "user",
-                name: session.user,
-            });
+            return Err(Refused::not_found("user", session.user));
         };
         let is_app_user = user
             .scopes
@@ -298,21 +277,22 @@ impl State {
     }
 
     pub(super) fn remove_token(&mut self, id: u64) -> Result<Applied, Refused> {
-        match self.tokens.remove(&id) {
-            Some(token) => {
-                self.tokens_by_hash.remove(&token.hash);
-                if self.has_rule(Rule::RemembersRemovedTokens) {
-                    let removed = &mut self.sections.removed_tokens;
-                    removed.insert(0, (token.hash, token.name));
-                    removed.truncate(REMOVED_TOKENS_MAX);
-                }
-                Ok(Applied::Removed)
-            }
-            None => Err(Refused::NotFound {
-                what: "token",
-                name: id.to_string(),
-            }),
+        let Some(token) = self.tokens.remove(&id) else {
+            return Err(Refused::not_found("token", id.to_string()));
+        };
+
+        self.tokens_by_hash.remove(&token.hash);
+        if self.has_rule(Rule::RemembersRemovedTokens) {
+            let removed = &mut self.sections.removed_tokens;
+            removed.insert(0, (token.hash, token.name));
+            removed.truncate(REMOVED_TOKENS_MAX);
         }
+        Ok(Applied::Removed)
+    }
+
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, Refused> {
+        let user = self.users.get_mut(name);
+        user.ok_or_else(|| Refused::not_found("user", name))
     }
 }
 

@@ -8,7 +8,6 @@ use crate::app::{
 };
 use crate::applied::Applied;
 use crate::change_log::sink::SinkCommand;
-use crate::cluster::ring::layout::Layout;
 use crate::control::{Bucket, State};
 use crate::hub::OfferKind;
 use crate::kv::bucket::{Definition, Kind, PLACED_BIT};
@@ -46,11 +45,7 @@ impl State {
                     .is_some_and(|current| current.package == version.package)
                 {
                     app.is_on_trial &= is_on_trial;
-                    let applied = if app == *self.sections.app {
-                        Applied::Unchanged
-                    } else {
-                        Applied::Changed
-                    };
+                    let applied = Applied::changed_if(app != *self.sections.app);
                     self.sections.app = app.into();
                     self.sections.rolled_back_package = None;
                     return Ok(applied);
@@ -85,12 +80,8 @@ impl State {
             }
             AppCommand::Remove { revision } => self.remove_app(app, revision),
             AppCommand::Hold(is_held) => {
-                let was_held = std::mem::replace(&mut self.sections.app_site.is_held, is_held);
-                Ok(if was_held == is_held {
-                    Applied::Unchanged
-                } else {
-                    Applied::Changed
-                })
+                let site = &mut self.sections.app_site;
+                Ok(Applied::assign(&mut site.is_held, is_held))
             }
             AppCommand::AddOutputs(buckets) => {
                 let outputs = &mut self.sections.app_site.outputs;
@@ -159,11 +150,10 @@ impl State {
         bucket: &str,
     ) -> Result<(), Refused> {
         // The next attempt of an interrupted restore empties its buckets by removing them.
-        let is_closed = || {
-            self.unfinished_restores()
-                .any(|restore| restore.closed.contains(bucket))
-        };
-        if !declared.all.contains(bucket) || !self.buckets.contains_key(bucket) || is_closed() {
+        if !declared.all.contains(bucket)
+            || !self.buckets.contains_key(bucket)
+            || self.is_closed_by_restore(bucket)
+        {
             return Ok(());
         }
         Err(Reason::Conflict.because(format!(
@@ -383,23 +373,6 @@ impl State {
             BucketId(self.next_bucket | PLACED_BIT),
         );
         Ok(Applied::Made)
-    }
-
-    /// Returns the bucket of archives as it must be when the objects' bucket gets this definition.
-    /// It may start a transition in `layout`, but does not store the bucket.
-    pub(super) fn archives_bucket_for(
-        &self,
-        objects: BucketId,
-        definition: &Definition,
-        layout: &mut Layout,
-    ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some(archives) = self.archives_of(objects) else {
-            return Ok(None);
-        };
-        Ok(Some((
-            archives_bucket(objects),
-            archives.redefined(definition.clone(), layout)?,
-        )))
     }
 
     /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes

@@ -319,7 +319,7 @@ impl Change {
     }
 }
 
-fn describe_bucket(name: &str, definition: &Definition) -> String {
+pub(super) fn describe_bucket(name: &str, definition: &Definition) -> String {
     let Definition {
         kind,
         n,

@@ -4,6 +4,7 @@ use crate::app::archive::archives_bucket;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
+use crate::control::files::chunks_like;
 use crate::control::migrate::Rule;
 use crate::control::{Bucket, State};
 use crate::files::chunks_bucket;
@@ -151,8 +152,16 @@ impl State {
         let changed = bucket.redefined(definition, &mut layout)?;
         let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         let refused = self.refused_bucket_for(bucket.id, &changed.definition, &mut layout)?;
-        let chunks = self.chunks_bucket_for(bucket.id, &changed.definition, &mut layout)?;
-        let archives = self.archives_bucket_for(bucket.id, &changed.definition, &mut layout)?;
+        let chunks = self.redefined_part(
+            chunks_bucket(bucket.id),
+            chunks_like(&changed.definition),
+            &mut layout,
+        )?;
+        let archives = self.redefined_part(
+            archives_bucket(bucket.id),
+            changed.definition.clone(),
+            &mut layout,
+        )?;
         if changed == *bucket && refused.is_none() {
             return Ok(Applied::Unchanged);
         }
@@ -173,6 +182,20 @@ impl State {
         self.sync_log_definition(&name);
         self.settle();
         Ok(Applied::Changed)
+    }
+
+    /// Returns an internal bucket with another definition, or `None` if it does not exist. It may
+    /// start a transition in `layout`, but does not store the bucket.
+    pub(super) fn redefined_part(
+        &self,
+        name: String,
+        definition: Definition,
+        layout: &mut Layout,
+    ) -> Result<Option<(String, Bucket)>, Refused> {
+        match self.buckets.get(&name) {
+            Some(bucket) => Ok(Some((name, bucket.redefined(definition, layout)?))),
+            None => Ok(None),
+        }
     }
 
     pub(super) fn start_cache_drops(&mut self) -> Applied {
@@ -225,10 +248,7 @@ impl State {
 
     pub(super) fn start_presence(&mut self, bucket: String) -> Result<Applied, Refused> {
         let Some(known) = self.buckets.get(&bucket) else {
-            return Err(Refused::NotFound {
-                what: "bucket",
-                name: bucket,
-            });
+            return Err(Refused::not_found("bucket", bucket));
         };
 
         let rows = presence::rows_bucket(known.id);
@@ -284,15 +304,8 @@ impl State {
         columns: Vec<String>,
     ) -> Result<Applied, Refused> {
         match self.buckets.get_mut(&bucket) {
-            Some(known) if known.columns == columns => Ok(Applied::Unchanged),
-            Some(known) => {
-                known.columns = columns;
-                Ok(Applied::Changed)
-            }
-            None => Err(Refused::NotFound {
-                what: "bucket",
-                name: bucket,
-            }),
+            Some(known) => Ok(Applied::assign(&mut known.columns, columns)),
+            None => Err(Refused::not_found("bucket", bucket)),
         }
     }
 
@@ -307,10 +320,9 @@ impl State {
         self.check_no_source_fills(&name)?;
         self.release_from_sinks(&name)?;
 
-        let removed = self.buckets.remove(&name).ok_or(Refused::NotFound {
-            what: "bucket",
-            name,
-        })?;
+        let Some(removed) = self.buckets.remove(&name) else {
+            return Err(Refused::not_found("bucket", name));
+        };
         self.remove_parts_of(removed.id);
         Ok(Applied::Removed)
     }

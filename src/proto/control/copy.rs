@@ -5,7 +5,6 @@
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::applied::Applied;
 use crate::refusal::{Reason, Refused};
 use crate::tasks::definition::Definition;
 
@@ -40,14 +39,5 @@ impl State {
     /// only if a program connects to take it.
     pub fn holds_task(&self, definition: &Definition) -> bool {
         self.is_restored_copy() && definition.call.is_some()
-    }
-
-    pub(super) fn set_restored_copy(&mut self, copy: Option<RestoredCopy>) -> Applied {
-        if self.sections.restored_copy == copy {
-            return Applied::Unchanged;
-        }
-
-        self.sections.restored_copy = copy;
-        Applied::Changed
     }
 }

@@ -23,8 +23,7 @@ impl Credential {
             Self::Token(id) => {
                 let token = state.tokens.get(id)?;
                 token
-                    .expires_ms
-                    .is_none_or(|expires| now_ms < expires)
+                    .is_valid_at(now_ms)
                     .then_some(token.rights.scopes.as_slice())
             }
             Self::Device(device) => state

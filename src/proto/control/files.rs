@@ -1,13 +1,12 @@
 //! Manages the internal bucket in which a file bucket keeps its chunks. Both have the same quorums.
 
 use super::{Bucket, State};
-use crate::cluster::ring::layout::Layout;
 use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind};
 use crate::refusal::{Reason, Refused};
 use ringfort_base::id::BucketId;
 
-fn chunks_like(files: &Definition) -> Definition {
+pub(super) fn chunks_like(files: &Definition) -> Definition {
     Definition {
         kind: Kind::Lww,
         ..*files
@@ -42,22 +41,5 @@ impl State {
 
     pub(super) fn add_chunks_bucket(&mut self, of: BucketId, definition: &Definition) {
         self.add_bucket(chunks_bucket(of), chunks_like(definition));
-    }
-
-    /// Returns the bucket of chunks as it must be when its file bucket gets this definition. It may
-    /// start a transition in `layout`, but does not store the bucket.
-    pub(super) fn chunks_bucket_for(
-        &self,
-        files: BucketId,
-        definition: &Definition,
-        layout: &mut Layout,
-    ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some(chunks) = self.chunks_of(files) else {
-            return Ok(None);
-        };
-        Ok(Some((
-            chunks_bucket(files),
-            chunks.redefined(chunks_like(definition), layout)?,
-        )))
     }
 }

@@ -29,10 +29,7 @@ impl State {
 
     pub(super) fn raise_stamps(&mut self, name: String, floor_ms: u64) -> Result<Applied, Refused> {
         let Some(bucket) = self.buckets.get(&name) else {
-            return Err(Refused::NotFound {
-                what: "bucket",
-                name,
-            });
+            return Err(Refused::not_found("bucket", name));
         };
         let id = bucket.id;
 

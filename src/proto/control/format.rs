@@ -4,7 +4,6 @@
 use crate::app::AppCommand;
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
-use crate::control::members::MemberState;
 use crate::control::migrate;
 use crate::control::{Command, State};
 use crate::level::{Format, Level};
@@ -92,11 +91,7 @@ impl State {
             )))
         };
 
-        let members: Vec<_> = self
-            .members
-            .values()
-            .filter(|member| member.state != MemberState::Removed)
-            .collect();
+        let members: Vec<_> = self.current_members().map(|(_, member)| member).collect();
 
         // The first node of a cluster raises the level before it has announced its release.
         let has_announced = |name: &str| !name.is_empty() || members.len() > 1;

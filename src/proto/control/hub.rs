@@ -31,10 +31,7 @@ impl State {
         match kind {
             OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
             OfferKind::Release => {
-                let releases = self
-                    .members
-                    .keys()
-                    .filter_map(|node| Some(self.member(*node)?.release.as_str()));
+                let releases = self.current_members().map(|(_, it)| it.release.as_str());
                 releases.min_by(|one, other| release::compare(one, other))
             }
         }

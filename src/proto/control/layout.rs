@@ -82,12 +82,7 @@ impl State {
                 accept_loss,
             } => self.commit_plan(version, &accept_loss),
             Change::SetLayoutCommit(layout_commit) => {
-                let before = std::mem::replace(&mut self.layout_commit, layout_commit);
-                Ok(if before == layout_commit {
-                    Applied::Unchanged
-                } else {
-                    Applied::Changed
-                })
+                Ok(Applied::assign(&mut self.layout_commit, layout_commit))
             }
             Change::Report {
                 node,
@@ -229,11 +224,7 @@ impl State {
         let before = self.layout.clone();
         let numbers = self.numbers();
         self.layout.report(node, adopted, synced, &numbers);
-        Ok(if self.layout == before {
-            Applied::Unchanged
-        } else {
-            Applied::Changed
-        })
+        Ok(Applied::changed_if(self.layout != before))
     }
 
     /// Applies all consequences of a command. It is idempotent.

@@ -71,9 +71,10 @@ pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
     let has_access = match via {
         Via::Local => true,
         Via::Anonymous => false,
-        Via::Token => state.tokens.values().any(|token| {
-            token.name == *name && token.expires_ms.is_none_or(|expires| now_ms < expires)
-        }),
+        Via::Token => state
+            .tokens
+            .values()
+            .any(|token| token.name == *name && token.is_valid_at(now_ms)),
         Via::Session => state
             .users
             .get(name)
@@ -89,7 +90,7 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Strin
         Via::Anonymous => None,
         Via::Token => {
             let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
-            let valid = token.expires_ms.is_none_or(|expires| now_ms < expires);
+            let valid = token.is_valid_at(now_ms);
             (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
         }
         Via::Session => {

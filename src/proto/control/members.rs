@@ -250,6 +250,15 @@ impl Member {
     }
 }
 
+pub(super) fn without_removed(
+    members: &BTreeMap<NodeId, Member>,
+) -> impl Iterator<Item = (NodeId, &Member)> {
+    members
+        .iter()
+        .filter(|(_, member)| member.state != MemberState::Removed)
+        .map(|(node, member)| (*node, member))
+}
+
 /// Like [`State::machine_label`], for a name from elsewhere.
 pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
     match name {
@@ -291,6 +300,11 @@ impl State {
         self.members
             .get(&node)
             .filter(|member| member.state != MemberState::Removed)
+    }
+
+    /// The members that are not removed, in the order of their ids.
+    pub fn current_members(&self) -> impl Iterator<Item = (NodeId, &Member)> {
+        without_removed(&self.members)
     }
 
     /// Whether the node was removed. An id that this state has not issued yet is not, because the
@@ -362,10 +376,7 @@ impl State {
     pub(super) fn remove_invite(&mut self, id: u64) -> Result<Applied, Refused> {
         match self.invites.remove(&id) {
             Some(_) => Ok(Applied::Removed),
-            None => Err(Refused::NotFound {
-                what: "invite",
-                name: id.to_string(),
-            }),
+            None => Err(Refused::not_found("invite", id.to_string())),
         }
     }
 
@@ -405,32 +416,26 @@ impl State {
 
         // This key was already admitted by another invite. If that node has finished joining, the
         // caller is a copy of it.
-        let mut current = self
-            .members
-            .iter()
-            .filter(|(_, member)| member.state != MemberState::Removed);
-        if let Some((node, known)) = current.clone().find(|(_, member)| member.key == Some(key)) {
+        let admitted = self
+            .current_members()
+            .find(|(_, member)| member.key == Some(key));
+        if let Some((node, known)) = admitted {
             let is_joining = known.state == MemberState::Joining;
             return if is_joining {
-                Ok(Applied::AdmittedBefore(*node))
+                Ok(Applied::AdmittedBefore(node))
             } else {
                 Err(Refused::NotInvited)
             };
         }
 
-        if current.clone().count() >= NODES_MAX || self.next_node == u64::MAX {
+        if self.current_members().count() >= NODES_MAX || self.next_node == u64::MAX {
             return Err(Refused::Full {
                 what: "nodes",
                 max: NODES_MAX,
             });
         }
         check_node_name(&name)?;
-        if current.any(|(_, member)| member.name == name) {
-            return Err(Refused::Taken {
-                what: "machine",
-                name,
-            });
-        }
+        self.check_name_is_free(&name, None)?;
         check_name(&zone)?;
         check_weight(weight)?;
         check_announced_fields(&addresses, url.as_deref(), &release)?;
@@ -511,18 +516,7 @@ impl State {
         self.check_release(&release)?;
         if let Some(name) = &name {
             check_node_name(name)?;
-            let taken = |(id, member): (&NodeId, &Member)| *id != node && member.name == *name;
-            if self
-                .members
-                .iter()
-                .filter(|(_, member)| member.state != MemberState::Removed)
-                .any(taken)
-            {
-                return Err(Refused::Taken {
-                    what: "machine",
-                    name: name.clone(),
-                });
-            }
+            self.check_name_is_free(name, Some(node))?;
         }
 
         let known = self.member_mut(node)?;
@@ -534,12 +528,7 @@ impl State {
             release,
             ..known.clone()
         };
-        if *known == changed {
-            return Ok(Applied::Unchanged);
-        }
-
-        *known = changed;
-        Ok(Applied::Changed)
+        Ok(Applied::assign(known, changed))
     }
 
     pub(super) fn alter(
@@ -571,6 +560,18 @@ impl State {
         Ok(Applied::Changed)
     }
 
+    /// Fails if a member other than `owner` has this name.
+    fn check_name_is_free(&self, name: &str, owner: Option<NodeId>) -> Result<(), Refused> {
+        let mut members = self.current_members();
+        if members.any(|(node, member)| Some(node) != owner && member.name == name) {
+            return Err(Refused::Taken {
+                what: "machine",
+                name: name.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
     /// Fails if no member would own data.
     pub(super) fn check_owners(&self, without: NodeId) -> Result<(), Refused> {
         let has_owner = self
@@ -586,10 +587,7 @@ impl State {
 }
 
 pub(super) fn machine_not_found(node: NodeId) -> Refused {
-    Refused::NotFound {
-        what: "machine",
-        name: node.to_string(),
-    }
+    Refused::not_found("machine", node.to_string())
 }
 
 fn check_weight(weight: u32) -> Result<(), Refused> {

@@ -113,7 +113,7 @@ pub(super) fn check_sink_of_strong_bucket(state: &State) -> Result<(), Refused> 
 }
 
 fn members(state: &State) -> impl Iterator<Item = &Member> {
-    state.members.keys().filter_map(|node| state.member(*node))
+    state.current_members().map(|(_, member)| member)
 }
 
 fn is_first_release(name: &str) -> bool {

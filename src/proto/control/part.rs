@@ -233,12 +233,7 @@ impl State {
             check_reason(&drain.reason)?;
         }
 
-        let known = self.member_mut(node)?;
-        if known.drain == drain {
-            return Ok(Applied::Unchanged);
-        }
-        known.drain = drain;
-        Ok(Applied::Changed)
+        Ok(Applied::assign(&mut self.member_mut(node)?.drain, drain))
     }
 
     pub(super) fn pause(&mut self, pause: Option<Pause>) -> Result<Applied, Refused> {
@@ -246,11 +241,7 @@ impl State {
             check_reason(&pause.reason)?;
         }
 
-        if self.pause == pause {
-            return Ok(Applied::Unchanged);
-        }
-        self.pause = pause;
-        Ok(Applied::Changed)
+        Ok(Applied::assign(&mut self.pause, pause))
     }
 }
 

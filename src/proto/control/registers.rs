@@ -128,10 +128,7 @@ impl State {
             self.tasks.lives.retire_all_of(id);
             Ok(Applied::Changed)
         } else {
-            Err(Refused::NotFound {
-                what: "bucket",
-                name,
-            })
+            Err(Refused::not_found("bucket", name))
         }
     }
 

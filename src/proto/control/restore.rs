@@ -221,6 +221,11 @@ impl State {
             .any(|restore| !restore.closed.is_empty())
     }
 
+    pub(super) fn is_closed_by_restore(&self, bucket: &str) -> bool {
+        self.unfinished_restores()
+            .any(|restore| restore.closed.contains(bucket))
+    }
+
     /// Whether the restore of a whole backup still keeps buckets closed.
     pub fn is_being_restored(&self) -> bool {
         self.unfinished_restore(&marker_of(None))
@@ -237,9 +242,10 @@ impl State {
         &mut self,
         command: RestoreCommand,
     ) -> Result<Applied, Refused> {
+        let restored_copy = &mut self.sections.restored_copy;
         match command {
-            RestoreCommand::MarkCopy(copy) => Ok(self.set_restored_copy(Some(copy))),
-            RestoreCommand::Promote => Ok(self.set_restored_copy(None)),
+            RestoreCommand::MarkCopy(copy) => Ok(Applied::assign(restored_copy, Some(copy))),
+            RestoreCommand::Promote => Ok(Applied::assign(restored_copy, None)),
             RestoreCommand::ReplaceBucket(restore) => self.replace_bucket(&restore),
         }
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{Bucket, State};
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
+use crate::control::audit_text::describe_bucket;
 use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::index::{self, INDEXES_MAX, Index};
 use crate::kv::map::patch::{DEPTH_MAX, NAME_BYTES_MAX};
@@ -66,27 +67,21 @@ impl SchemaCommand {
                 definition,
                 strong,
             } => {
-                let bucket = super::Command::PutBucket {
-                    name: name.clone(),
-                    definition: definition.clone(),
-                };
-                format!("{}, strong fields {}", bucket.describe(), listed(strong))
+                let bucket = describe_bucket(name, definition);
+                format!("{bucket}, strong fields {}", listed(strong))
             }
             Self::PutByPrefix {
                 name,
                 definition,
                 strong,
             } => {
-                let bucket = super::Command::PutBucket {
-                    name: name.clone(),
-                    definition: definition.clone(),
-                };
+                let bucket = describe_bucket(name, definition);
                 let strong = if strong.is_empty() {
                     String::new()
                 } else {
                     format!(", strong fields {}", listed(strong))
                 };
-                format!("{}{strong}, partitioned by prefix", bucket.describe())
+                format!("{bucket}{strong}, partitioned by prefix")
             }
             Self::PutIndex {
                 bucket,
@@ -255,10 +250,7 @@ impl State {
         let is_hidden = key::is_internal_bucket(name) || restore_marker::is_marker(name);
         match self.buckets.get(name) {
             Some(bucket) if !is_hidden => Ok(bucket),
-            Some(_) | None => Err(Refused::NotFound {
-                what: "bucket",
-                name: name.to_owned(),
-            }),
+            Some(_) | None => Err(Refused::not_found("bucket", name)),
         }
     }
 
@@ -323,15 +315,12 @@ impl State {
         definition: &Definition,
         layout: &mut Layout,
     ) -> Result<Option<(String, Bucket)>, Refused> {
-        let Some((names, bucket)) = self.strong_fields(map) else {
+        let Some((names, _)) = self.strong_fields(map) else {
             return Ok(None);
         };
 
         check_strong_fields(definition, names)?;
-        Ok(Some((
-            strong_bucket(map),
-            bucket.redefined(strong_like(definition), layout)?,
-        )))
+        self.redefined_part(strong_bucket(map), strong_like(definition), layout)
     }
 
     pub(super) fn remove_schema(&mut self, bucket: BucketId) {

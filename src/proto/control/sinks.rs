@@ -167,10 +167,7 @@ impl State {
             .iter()
             .find(|bucket| !self.visible_buckets().any(|(name, _)| name == *bucket))
         {
-            return Err(Refused::NotFound {
-                what: "bucket",
-                name: missing.clone(),
-            });
+            return Err(Refused::not_found("bucket", missing.clone()));
         }
         for (bucket_name, bucket) in buckets
             .iter()
@@ -306,10 +303,7 @@ impl State {
 
         // The next attempt of an interrupted restore removes its buckets, and restores their sinks
         // again.
-        if self
-            .unfinished_restores()
-            .any(|restore| restore.closed.contains(bucket))
-        {
+        if self.is_closed_by_restore(bucket) {
             for sink in &sinks {
                 self.detach_closed_bucket(sink, bucket)?;
             }

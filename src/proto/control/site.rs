@@ -21,6 +21,11 @@ impl State {
         self.sections.site.link.as_ref()
     }
 
+    fn is_linked(&self, bucket: &str) -> bool {
+        self.site_link()
+            .is_some_and(|link| link.terms.buckets.contains(bucket))
+    }
+
     /// Returns the invite for a second site, unless it has expired or its creator has lost access.
     pub fn open_site_invite(&self, now_ms: u64) -> Option<&Invite> {
         let invite = self.sections.site.invite.as_ref();
@@ -165,10 +170,6 @@ impl State {
         terms: &Terms,
         theirs: &BTreeMap<String, Definition>,
     ) -> Vec<String> {
-        let is_new = |name: &&String| {
-            self.site_link()
-                .is_none_or(|link| !link.terms.buckets.contains(*name))
-        };
         let is_map = |name: &&String| {
             let local = self.buckets.get(*name).map(|bucket| &bucket.definition);
             local
@@ -178,7 +179,7 @@ impl State {
         terms
             .buckets
             .iter()
-            .filter(is_new)
+            .filter(|name| !self.is_linked(name))
             .filter(is_map)
             .cloned()
             .collect()
@@ -275,9 +276,7 @@ impl State {
             .buckets
             .get(name)
             .is_some_and(|bucket| bucket.definition.ttl_ms.is_none());
-        let is_linked = self
-            .site_link()
-            .is_some_and(|link| link.terms.buckets.contains(name));
+        let is_linked = self.is_linked(name);
 
         if definition.kind == Kind::Map && definition.ttl_ms.is_some() && had_none && is_linked {
             return Err(Reason::Conflict.because(format!(
@@ -288,10 +287,7 @@ impl State {
     }
 
     pub fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
-        if self
-            .site_link()
-            .is_some_and(|link| link.terms.buckets.contains(bucket))
-        {
+        if self.is_linked(bucket) {
             let why = format!(
                 "bucket `{bucket}` is linked to the second site; run `ringfort site rm` first"
             );

@@ -204,10 +204,7 @@ impl State {
         };
 
         // The next attempt of an interrupted restore empties its buckets by removing them.
-        if self
-            .unfinished_restores()
-            .any(|restore| restore.closed.contains(bucket))
-        {
+        if self.is_closed_by_restore(bucket) {
             return Ok(());
         }
         Err(Reason::Conflict.because(format!(

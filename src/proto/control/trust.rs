@@ -156,10 +156,9 @@ impl State {
     }
 
     fn names_of_members(&self, is_included: impl Fn(&NodeId) -> bool) -> Vec<String> {
-        self.members
-            .keys()
-            .filter(|node| is_included(node))
-            .filter_map(|node| Some(self.member(*node)?.name.clone()))
+        self.current_members()
+            .filter(|(node, _)| is_included(node))
+            .map(|(_, member)| member.name.clone())
             .collect()
     }
 
@@ -278,13 +277,8 @@ impl State {
                     .filter(|replacement| {
                         (replacement.authority, replacement.step) == (authority, step)
                     });
-                Ok(
-                    if open.is_some_and(|replacement| replacement.done.insert(node)) {
-                        Applied::Changed
-                    } else {
-                        Applied::Unchanged
-                    },
-                )
+                let is_new = open.is_some_and(|replacement| replacement.done.insert(node));
+                Ok(Applied::changed_if(is_new))
             }
         }
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
 use crate::control::State;
-use crate::control::members::{Member, MemberState};
+use crate::control::members::{Member, MemberState, without_removed};
 use crate::control::migrate;
 use crate::hub::OfferKind;
 use crate::refusal::Refused;
@@ -290,12 +290,7 @@ impl Rollout {
 
     /// The first machine that is not updated, once all are ready or updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
-        let current_members = || {
-            members
-                .iter()
-                .filter(|(_, member)| member.state != MemberState::Removed)
-                .map(|(node, _)| *node)
-        };
+        let current_members = || without_removed(members).map(|(node, _)| node);
         let is_updated =
             |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
         let is_ready = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Ready));
@@ -323,11 +318,8 @@ impl Rollout {
     }
 
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
-        let mut current_members = members
-            .iter()
-            .filter(|(_, member)| member.state != MemberState::Removed);
-        current_members
-            .all(|(node, _)| matches!(self.machines.get(node), Some(Progress::Updated { .. })))
+        without_removed(members)
+            .all(|(node, _)| matches!(self.machines.get(&node), Some(Progress::Updated { .. })))
     }
 }
 
@@ -335,12 +327,9 @@ impl State {
     /// The release whose formats may be written, because all machines read them even after a
     /// rollback.
     pub fn agreed_release(&self) -> &str {
-        let members = self
-            .members
-            .values()
-            .filter(|member| member.state != MemberState::Removed);
-        let all = members
-            .map(|member| member.release.as_str())
+        let all = self
+            .current_members()
+            .map(|(_, member)| member.release.as_str())
             .chain(self.update.open_releases());
         all.min_by(|one, other| release::compare(one, other))
             .unwrap_or_default()
@@ -466,11 +455,6 @@ impl State {
 
     /// The release that this update would start from. `None` if it is already under way.
     pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
-        let members = || {
-            self.members
-                .values()
-                .filter(|member| member.state != MemberState::Removed)
-        };
         migrate::check_offer(self, release)?;
 
         let last = self.update.rollout.as_ref();
@@ -487,7 +471,7 @@ impl State {
             )));
         }
 
-        let running = members().map(|member| member.release.as_str());
+        let running = self.current_members().map(|(_, it)| it.release.as_str());
         let before = running
             .max_by(|one, other| release::compare(one, other))
             .unwrap_or_default()

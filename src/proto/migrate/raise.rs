@@ -39,7 +39,8 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
         return RaiseStep::Done;
     }
 
-    let unsupported: Vec<_> = members(state)
+    let unsupported: Vec<_> = state
+        .current_members()
         .filter(|(_, member)| !release::is_supported(&member.release))
         .collect();
     if let Some((node, _)) = unsupported
@@ -83,7 +84,10 @@ fn close_update(
     let still_serves = |(node, member): &(NodeId, &Member)| {
         release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
     };
-    let serving = members(state).find(still_serves).map(|(node, _)| node);
+    let serving = state
+        .current_members()
+        .find(still_serves)
+        .map(|(node, _)| node);
 
     // Finishing an update to a newer release would install that release, which has never run here,
     // without a way back.
@@ -100,8 +104,9 @@ fn close_update(
     // A serving member reports for itself. `update finish` on that member needs the reports of the
     // others.
     let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
-    if let Some((node, _)) =
-        members(state).find(|member| !is_updated(member.0) && !still_serves(member))
+    if let Some((node, _)) = state
+        .current_members()
+        .find(|member| !is_updated(member.0) && !still_serves(member))
     {
         let progress = Progress::Updated {
             away_ms: 0,
@@ -118,11 +123,4 @@ fn close_update(
         Some(node) => RaiseStep::WayBackOpen(node),
         None => propose(UpdateCommand::Finish),
     }
-}
-
-fn members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
-    state
-        .members
-        .keys()
-        .filter_map(|node| Some((*node, state.member(*node)?)))
 }

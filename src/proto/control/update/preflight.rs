@@ -29,7 +29,7 @@ pub enum Unsupported {
 /// Checks that this release can join the cluster. `launcher` is the launcher's release, if that
 /// differs from the node's.
 pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
-    let mut members = state.members.keys().filter_map(|node| state.member(*node));
+    let mut members = state.current_members().map(|(_, member)| member);
     if let Some(older) = members.find(|member| !release::is_supported(&member.release)) {
         return Err(Unsupported::Peer {
             name: older.name.clone(),
