@@ -10,20 +10,26 @@ use tempfile::TempDir;
 
 use super::{Group, StartMode};
 use crate::consensus::{Consensus, ProposeError};
-use crate::lane::{Call, LaneError, RaftLane};
+use crate::lane::{Call, LaneError, NoPeers, RaftLane};
+use crate::message::{Request, Response, ResponseFrame};
+use crate::recover;
 use crate::task::spawn;
+use crate::types::{Ballot, LogEntry};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::time;
-use ringfort_proto::access::audit::{Attribution, Via};
+use ringfort_proto::access::audit::Attribution;
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::access::scope::Scope;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::voters::Candidate;
-use ringfort_proto::control::{Command, State};
+use ringfort_proto::control::{Command, Session, State, Token, User};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::Level;
 use ringfort_store::journal::recovery;
+use ringfort_store::journal::writer::OnPoison;
 
 mod alone;
 mod faults;
@@ -150,17 +156,103 @@ fn begin() -> Command {
 }
 
 fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-    let by = Attribution {
-        name: "local owner".to_owned(),
-        via: Via::Local,
-        from: None,
-        at_ms: 7,
-    };
+    let by = Attribution::local("local owner", 7);
     Recovery {
         generation,
         lost: lost.iter().copied().map(NodeId).collect(),
         by,
     }
+}
+
+/// Enough for a snapshot, in one command of which nothing but its own bytes is left.
+fn many_columns(round: u32) -> Command {
+    let columns = (0..1500)
+        .map(|i| format!("column {round} {i:040}"))
+        .collect();
+    Command::SetColumns {
+        bucket: "a".into(),
+        columns,
+    }
+}
+
+fn remove(name: &str) -> Command {
+    Command::RemoveBucket { name: name.into() }
+}
+
+fn add_token() -> Command {
+    Command::AddToken(Token {
+        name: "t".into(),
+        hash: [2; 32],
+        rights: Rights::default(),
+        made_ms: 1,
+        expires_ms: None,
+    })
+}
+
+fn put_admin() -> Command {
+    let user = User {
+        password_hash: "x".into(),
+        scopes: vec![Scope::Admin],
+        made_ms: 1,
+    };
+    let name = "ann".into();
+    Command::PutUser { name, user }
+}
+
+fn session() -> Session {
+    Session {
+        user: "ann".into(),
+        made_ms: 1,
+        expires_ms: 2,
+    }
+}
+
+fn add_session() -> Command {
+    Command::AddSession {
+        key: [4; 32],
+        session: session(),
+    }
+}
+
+fn leader_ballot(term: u64, node: u64) -> Ballot {
+    Ballot {
+        term,
+        node,
+        committed: true,
+    }
+}
+
+fn append(ballot: Ballot, lines: Vec<LogEntry>) -> Request {
+    Request::Append {
+        ballot,
+        before: None,
+        lines,
+        committed: None,
+    }
+}
+
+/// Gives a group a request of its own generation from a peer.
+async fn ask(group: &Group, from: u64, request: Request) -> Response {
+    let body = request.seal(group.state().generation);
+    let response = group.handle(NodeId(from), body).await;
+    ResponseFrame::unseal(&response).unwrap().answer
+}
+
+/// Opens node 1 without peers. It founds a group, unless `dir` has one.
+async fn open_with(dir: &Path, on_poison: OnPoison) -> Group {
+    let mode = StartMode::Found(cluster_identity(1));
+    let opened = Group::open(dir, NodeId(1), mode, Arc::new(NoPeers), on_poison).await;
+    opened.unwrap().0
+}
+
+async fn open(dir: &Path) -> Group {
+    open_with(dir, Box::new(|error: &_| panic!("{error}"))).await
+}
+
+/// Repairs node 1, whose data shows nothing about lost entries.
+fn accept_loss(dir: &Path, aside: &Path) -> Vec<String> {
+    let identity = cluster_identity(1);
+    recover::accept_loss(dir, aside, NodeId(1), identity, &|| Ok(Default::default())).unwrap()
 }
 
 fn copy_files(from: &Path, to: &Path) {
@@ -205,9 +297,7 @@ impl Cluster {
     async fn of(nodes: u64) -> Self {
         let mut cluster = Self::of_one().await;
         for node in 2..=nodes {
-            cluster
-                .start(node, StartMode::Join(cluster_identity(node)))
-                .await;
+            cluster.join(node).await;
         }
         cluster.set_members(&(1..=nodes).collect::<Vec<_>>()).await;
         cluster
@@ -217,17 +307,16 @@ impl Cluster {
         self.dirs[&node].path().join("control")
     }
 
-    async fn start(&mut self, node: u64, cluster_identity: StartMode) -> Group {
-        self.start_with(node, cluster_identity, VoteGuard::Kept)
-            .await
+    async fn start(&mut self, node: u64, mode: StartMode) -> Group {
+        self.start_with(node, mode, VoteGuard::Kept).await
     }
 
-    async fn start_with(
-        &mut self,
-        node: u64,
-        cluster_identity: StartMode,
-        vote_guard: VoteGuard,
-    ) -> Group {
+    async fn join(&mut self, node: u64) -> Group {
+        let mode = StartMode::Join(cluster_identity(node));
+        self.start(node, mode).await
+    }
+
+    async fn start_with(&mut self, node: u64, mode: StartMode, vote_guard: VoteGuard) -> Group {
         if let std::collections::btree_map::Entry::Vacant(place) = self.dirs.entry(node) {
             let dir = place.insert(tempfile::tempdir().unwrap());
             std::fs::create_dir(dir.path().join("control")).unwrap();
@@ -237,15 +326,9 @@ impl Cluster {
             net: Arc::clone(&self.net),
         });
         let on_poison = Box::new(move |error: &_| panic!("node {node}: {error}"));
-        let (group, _) = Group::open(
-            &self.dir(node),
-            NodeId(node),
-            cluster_identity,
-            lane,
-            on_poison,
-        )
-        .await
-        .unwrap();
+        let (group, _) = Group::open(&self.dir(node), NodeId(node), mode, lane, on_poison)
+            .await
+            .unwrap();
         group.set_vote_guard(vote_guard);
         self.net.nodes.lock().insert(node, group.clone());
         group
@@ -253,6 +336,10 @@ impl Cluster {
 
     fn node(&self, node: u64) -> Group {
         self.net.node(node).unwrap()
+    }
+
+    async fn commit(&self, node: u64, command: Command) {
+        self.node(node).propose(command).await.unwrap();
     }
 
     fn all(&self) -> Vec<Group> {
@@ -340,10 +427,8 @@ impl Cluster {
     }
 
     async fn raise_level(&self) {
-        self.node(1)
-            .propose(Command::RaiseLevel(Level::NEWEST.format().unwrap()))
-            .await
-            .unwrap();
+        let format = Level::NEWEST.format().unwrap();
+        self.commit(1, Command::RaiseLevel(format)).await;
     }
 
     fn heal(&self) {

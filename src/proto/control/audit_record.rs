@@ -369,19 +369,13 @@ fn app_action(command: &AppCommand) -> Action {
 #[cfg(test)]
 mod tests {
     use super::{Action, Attribution, Bucket, Command, FleetCommand, State};
-    use crate::access::audit::Via;
     use crate::access::audit::record::Detail;
     use crate::access::fleet::{Definition, Pattern};
     use crate::control::fleets::Fleet;
     use crate::level::Level;
 
     fn note(state: &mut State, what: &str) {
-        let by = Attribution {
-            name: "admin".to_owned(),
-            via: Via::Local,
-            from: None,
-            at_ms: 7,
-        };
+        let by = Attribution::local("admin", 7);
         let record = Action::EditValue
             .on(Bucket, "b")
             .with_detail(Detail::Key(9));

@@ -67,18 +67,13 @@ fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use crate::access::audit::{Attribution, Via};
+    use crate::access::audit::Attribution;
     use crate::control::Command;
     use ringfort_base::codec::DecodeError;
     use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
     fn ordered(command: Command) -> Command {
-        let by = Attribution {
-            name: "ann".into(),
-            via: Via::Local,
-            from: None,
-            at_ms: 1,
-        };
+        let by = Attribution::local("ann", 1);
         Command::Ordered {
             by,
             what: "notes".into(),
@@ -138,12 +133,7 @@ mod tests {
     #[test]
     fn an_audited_command_counts_towards_the_nesting_limit() {
         let audited = |command| {
-            let by = Attribution {
-                name: "ops".into(),
-                via: Via::Local,
-                from: None,
-                at_ms: 1,
-            };
+            let by = Attribution::local("ops", 1);
             Command::Audited {
                 by,
                 what: "notes".into(),

@@ -373,6 +373,7 @@ mod tests {
     use super::{FleetCommand, Lapse};
     use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
     use crate::applied::Applied;
+    use crate::control::tests::fixtures::{assert_stored_end, at_level};
     use crate::control::{Command, State};
     use crate::level::Level;
     use ringfort_base::codec;
@@ -405,8 +406,7 @@ mod tests {
     }
 
     fn with_fleet() -> State {
-        let mut state = State::default();
-        state.sections.format = Level::OLDEST.format();
+        let mut state = at_level(Level::OLDEST);
         assert_eq!(state.apply(put("f", &[1], &["b/{id}/"])), Ok(Applied::Made));
         state
     }
@@ -493,9 +493,7 @@ mod tests {
         assert_eq!(create_again(&mut state), 1);
         assert_eq!(create_again(&mut state), 2);
 
-        let bytes = postcard::to_vec(&state).unwrap();
-        assert!(codec::hex(&bytes).ends_with("20050201016602"));
-        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+        assert_stored_end(&state, "20050201016602");
     }
 
     #[test]
@@ -532,13 +530,7 @@ mod tests {
     fn golden_bytes_of_fleets() {
         let mut state = with_fleet();
         state.apply(block()).unwrap();
-        let bytes = postcard::to_vec(&state).unwrap();
-        assert!(
-            codec::hex(&bytes).ends_with("0b13010166010001010101620001012f0009010178"),
-            "{}",
-            codec::hex(&bytes)
-        );
-        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+        assert_stored_end(&state, "0b13010166010001010101620001012f0009010178");
         let hex = |command| codec::hex(&postcard::to_vec(&command).unwrap());
         assert_eq!(
             [hex(put("f", &[1], &["b/{id}/"])), hex(block())],

@@ -130,17 +130,12 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use crate::control::{Command, State};
+    use crate::control::Command;
+    use crate::control::tests::fixtures::at_level;
     use crate::level::Level;
     use crate::refusal::{Reason, Refused};
     use crate::secret::Secret;
     use ringfort_base::codec;
-
-    fn state() -> State {
-        let mut state = State::default();
-        state.sections.format = Level::FOUR.format();
-        state
-    }
 
     fn set(key: &str, value: &str) -> Command {
         Command::Set([(key.to_owned(), Some(Secret::new(value.to_owned())))].into())
@@ -148,7 +143,7 @@ mod tests {
 
     #[test]
     fn of_two_edits_of_one_value_the_second_is_refused() {
-        let base = state();
+        let base = at_level(Level::FOUR);
         let mut state = base.clone();
         state
             .apply(set("a", "1").if_unchanged_since(&base))
@@ -169,7 +164,7 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_a_conditional_command() {
-        let mut base = state();
+        let mut base = at_level(Level::FOUR);
         base.apply(set("a", "1")).unwrap();
 
         let command = set("a", "2").if_unchanged_since(&base);

@@ -147,20 +147,15 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::Recovery;
-    use crate::access::audit::{Attribution, Via};
+    use crate::access::audit::Attribution;
     use crate::control::State;
-    use crate::control::layout::tests::grown;
+    use crate::control::layout::tests::{grown, owner_lists};
     use crate::control::members::MemberState;
     use crate::refusal::Refused;
     use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-        let by = Attribution {
-            name: "local owner".to_owned(),
-            via: Via::Local,
-            from: None,
-            at_ms: 7,
-        };
+        let by = Attribution::local("local owner", 7);
         Recovery {
             generation,
             lost: lost.iter().copied().map(NodeId).collect(),
@@ -197,16 +192,9 @@ mod tests {
         let removed = |node: u64| state.members[&NodeId(node)].state == MemberState::Removed;
         assert_eq!([1, 2, 3].map(removed), [true, true, false]);
         // Recovery gives up no data.
-        let owners = |state: &State| {
-            state
-                .layout
-                .assignments()
-                .map(|(_, assignment)| assignment.now.owners.clone())
-                .collect::<Vec<_>>()
-        };
         assert_eq!(
-            (owners(&state), &state.gone),
-            (owners(&before), &BTreeSet::new())
+            (owner_lists(&state), &state.gone),
+            (owner_lists(&before), &BTreeSet::new())
         );
         for log in [&state.audit, &state.access_audit] {
             let last = log.entries().next_back().unwrap();

@@ -94,33 +94,20 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::staging_bucket;
+    use crate::control::Command;
     use crate::control::restore::{RestoreCommand, Unfinished, marker_of};
-    use crate::control::{Command, State};
-    use crate::kv::bucket::{Definition, Kind};
+    use crate::control::tests::fixtures::{at_level, create_bucket, remove_bucket};
+    use crate::kv::bucket::Kind;
     use crate::level::Level;
-
-    fn create(state: &mut State, name: &str, kind: Kind) {
-        let definition = Definition {
-            kind,
-            ..Definition::default()
-        };
-        state
-            .apply(Command::PutBucket {
-                name: name.to_owned(),
-                definition,
-            })
-            .unwrap();
-    }
 
     #[test]
     fn only_the_current_attempt_replaces_a_register_and_its_fences_rise() {
-        let mut state = State::default();
-        state.sections.format = Level::FOUR.format();
+        let mut state = at_level(Level::FOUR);
         let staging = staging_bucket("r");
         let marker = marker_of(Some(&staging));
-        create(&mut state, "r", Kind::Register);
-        create(&mut state, &staging, Kind::Register);
-        create(&mut state, &marker, Kind::Lww);
+        create_bucket(&mut state, "r", Kind::Register);
+        create_bucket(&mut state, &staging, Kind::Register);
+        create_bucket(&mut state, &marker, Kind::Lww);
         state
             .apply(Command::RaiseFences {
                 register: "r".to_owned(),
@@ -134,13 +121,7 @@ mod tests {
             ..empty.clone()
         };
         state.apply(record.clone().replacing(&empty)).unwrap();
-        assert!(
-            state
-                .apply(Command::RemoveBucket {
-                    name: "r".to_owned()
-                })
-                .is_err()
-        );
+        assert!(state.apply(remove_bucket("r")).is_err());
 
         let replace = |record: &Unfinished| {
             Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())))

@@ -79,31 +79,21 @@ fn basis(document: &Document, now_ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::LossyReplay;
+    use crate::access::audit::Attribution;
     use crate::access::audit::record::AuditRecord;
-    use crate::access::audit::{Attribution, Via};
+    use crate::control::tests::fixtures::at_level;
     use crate::control::{Command, State};
     use crate::documents::{Content, DocumentCommand, Draft};
     use crate::kv::bucket::Definition;
     use crate::level::Level;
     use ringfort_base::codec::Blob;
 
-    fn state() -> State {
-        let mut state = State::default();
-        state.sections.format = Level::FOUR.format();
-        state
-    }
-
     /// Replays a log whose lost entry comes right after `state`.
     fn replay(mut state: State, log: Vec<Command>) -> (State, Vec<bool>) {
         let replay = LossyReplay::new(&state);
         state.skip_lost_ids(0);
 
-        let by = Attribution {
-            name: "ops".into(),
-            via: Via::Local,
-            from: None,
-            at_ms: 1,
-        };
+        let by = Attribution::local("ops", 1);
         let apply = |command: Command| {
             let audited = command.with_audit(by.clone(), "edits".into(), AuditRecord::default());
             state.apply(replay.adapt(&state, audited)).is_ok()
@@ -139,14 +129,14 @@ mod tests {
 
     #[test]
     fn edits_that_return_to_an_earlier_value_are_all_kept() {
-        let mut original = state();
+        let mut original = at_level(Level::FOUR);
         let log = [None, Some(3_600_000), None, Some(7_200_000)].map(|ttl_ms| {
             let command = put_bucket(ttl_ms).if_unchanged_since(&original);
             original.apply(command.clone()).unwrap();
             command
         });
 
-        let (repaired, accepted) = replay(state(), log.into());
+        let (repaired, accepted) = replay(at_level(Level::FOUR), log.into());
 
         assert_eq!(accepted, [true; 4]);
         assert_eq!(repaired.buckets["b"].definition.ttl_ms, Some(7_200_000));
@@ -154,8 +144,8 @@ mod tests {
 
     #[test]
     fn a_creation_after_a_lost_removal_does_not_change_the_old_resource() {
-        let creation = put_bucket(Some(3_600_000)).if_unchanged_since(&state());
-        let mut before = state();
+        let creation = put_bucket(Some(3_600_000)).if_unchanged_since(&at_level(Level::FOUR));
+        let mut before = at_level(Level::FOUR);
         before.apply(put_bucket(None)).unwrap();
 
         assert_eq!(replay(before, vec![creation]).1, [false]);
@@ -163,7 +153,7 @@ mod tests {
 
     #[test]
     fn later_versions_and_their_cancellation_follow_the_new_numbers() {
-        let mut before = state();
+        let mut before = at_level(Level::FOUR);
         before.apply(put_version("one", None, 0)).unwrap();
         let log = vec![
             put_version("two", None, 1),

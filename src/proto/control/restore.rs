@@ -333,23 +333,15 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
-    use crate::control::{Command, State};
-    use crate::kv::bucket::Definition;
+    use crate::control::State;
+    use crate::control::tests::fixtures::{at_level, create_bucket, remove_bucket};
+    use crate::kv::bucket::Kind;
     use crate::level::Level;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::BUCKETS_MAX;
 
     fn names(names: &[&str]) -> BTreeSet<String> {
         names.iter().map(|name| (*name).to_owned()).collect()
-    }
-
-    fn create(state: &mut State, name: &str) {
-        state
-            .apply(Command::PutBucket {
-                name: name.to_owned(),
-                definition: Definition::default(),
-            })
-            .unwrap();
     }
 
     #[test]
@@ -370,7 +362,7 @@ mod tests {
             closed: names(&["a", "b"]),
             opened_from: None,
         };
-        create(&mut state, &whole);
+        create_bucket(&mut state, &whole, Kind::Lww);
         state
             .apply(
                 first
@@ -383,8 +375,8 @@ mod tests {
             ["2/7", "a", "b"],
             "the stored form"
         );
-        create(&mut state, "a");
-        create(&mut state, "later");
+        create_bucket(&mut state, "a", Kind::Lww);
+        create_bucket(&mut state, "later", Kind::Lww);
         assert_eq!(state.visible_buckets().count(), 2);
         assert_eq!(
             state.plan_restore(&whole, "t1", &first.closed),
@@ -403,11 +395,7 @@ mod tests {
             Ok(Start::New)
         );
 
-        state
-            .apply(Command::RemoveBucket {
-                name: whole.clone(),
-            })
-            .unwrap();
+        state.apply(remove_bucket(&whole)).unwrap();
         assert!(
             state.apply(first.clone().replacing(&first)).is_err(),
             "a late attempt cannot close the buckets again"
@@ -420,10 +408,9 @@ mod tests {
 
     #[test]
     fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
-        let mut state = State::default();
-        state.sections.format = Level::OLDEST.format();
+        let mut state = at_level(Level::OLDEST);
         let whole = marker_of(None);
-        create(&mut state, &whole);
+        create_bucket(&mut state, &whole, Kind::Lww);
         let empty = state.unfinished_restore(&whole).unwrap();
         let closed = Unfinished {
             closed: names(&["a", "b", "c"]),

@@ -81,17 +81,12 @@ mod tests {
     use super::{MAIL_PASSWORD, MAIL_SERVER, VALUE_BYTES_MAX};
     use crate::access::scope::Scope;
     use crate::applied::Applied;
-    use crate::control::{Command, State, Token};
+    use crate::control::tests::fixtures::{assert_stored_end, at_level, data_token, user};
+    use crate::control::{Command, State};
     use crate::level::Level;
     use crate::refusal::Refused;
     use crate::secret::Secret;
     use ringfort_base::codec;
-
-    fn empty() -> State {
-        let mut state = State::default();
-        state.sections.format = Level::OLDEST.format();
-        state
-    }
 
     fn set(state: &mut State, changes: &[(&str, Option<&str>)]) -> Result<Applied, Refused> {
         let changes = changes.iter().map(|(key, value)| {
@@ -119,7 +114,7 @@ mod tests {
             (&[(MAIL_SERVER, Some("smtp://b"))], false),
             (&[(MAIL_SERVER, None)], false),
         ] {
-            let mut state = empty();
+            let mut state = at_level(Level::OLDEST);
             set(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
             set(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
             set(&mut state, change).unwrap();
@@ -129,30 +124,23 @@ mod tests {
 
     #[test]
     fn a_refused_change_keeps_all_values() {
-        let mut state = empty();
+        let mut state = at_level(Level::OLDEST);
         let long = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
-        assert_eq!(state, empty());
+        assert_eq!(state, at_level(Level::OLDEST));
     }
 
     #[test]
     fn a_withdrawn_grant_ends_the_sessions_that_began_at_the_provider() {
         use crate::access::audit::Via;
+        use crate::control::Session;
         use crate::control::maker::IssuingAdmin;
-        use crate::control::{Session, User};
 
-        let mut state = empty();
-        state.sections.format = super::Level::FOUR.format();
+        let mut state = at_level(Level::FOUR);
         set(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
         for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
-            state.users.insert(
-                name.to_owned(),
-                User {
-                    password_hash: hash.to_owned(),
-                    scopes: vec![Scope::Admin],
-                    made_ms: 0,
-                },
-            );
+            let admin = user(&[Scope::Admin], hash);
+            state.users.insert(name.to_owned(), admin);
             state.sessions.insert(
                 [key; 32],
                 Session {
@@ -182,28 +170,13 @@ mod tests {
 
     #[test]
     fn golden_bytes_of_settings_and_removed_tokens() {
-        let mut state = empty();
+        let mut state = at_level(Level::OLDEST);
         set(&mut state, &[("a", Some("1"))]).unwrap();
-        let rights = vec![Scope::Data].into();
-        state
-            .apply(Command::AddToken(Token {
-                name: "t".to_owned(),
-                hash: [7; 32],
-                rights,
-                made_ms: 0,
-                expires_ms: None,
-            }))
-            .unwrap();
+        state.apply(Command::AddToken(data_token())).unwrap();
         state.apply(Command::RemoveToken { id: 0 }).unwrap();
         assert_eq!(state.removed_token(&[7; 32]), Some("t"));
-        let bytes = postcard::to_vec(&state).unwrap();
         let sections = format!("090501016101310a2301{}0174", "07".repeat(32));
-        assert!(
-            codec::hex(&bytes).ends_with(&sections),
-            "{}",
-            codec::hex(&bytes)
-        );
-        assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+        assert_stored_end(&state, &sections);
         let command = Command::Set([("a".to_owned(), Some(Secret::new("1".to_owned())))].into());
         assert_eq!(
             codec::hex(&postcard::to_vec(&command).unwrap()),

@@ -398,27 +398,17 @@ impl SinkCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::{ClusterIdentity, Command};
+    use crate::control::Command;
+    use crate::control::tests::fixtures::{
+        assert_stored_end, begun_at, create_bucket, put_bucket, remove_bucket,
+    };
     use crate::level::Level;
     use ringfort_base::codec;
-    use ringfort_base::id::{ClusterId, NodeId, PartitionId};
+    use ringfort_base::id::PartitionId;
 
     fn state() -> State {
-        let mut state = State::default();
-        let cluster_identity = ClusterIdentity {
-            cluster: ClusterId(1),
-            node: NodeId(1),
-            at_ms: 0,
-            context_secret: [0; 32],
-        };
-        let bucket = Command::PutBucket {
-            name: "b".to_owned(),
-            definition: bucket::Definition::default(),
-        };
-        for command in [Command::Begin(cluster_identity), bucket] {
-            state.apply(command).unwrap();
-        }
-        state.sections.format = Level::OLDEST.format();
+        let mut state = begun_at(Level::OLDEST);
+        create_bucket(&mut state, "b", Kind::Lww);
         state
     }
 
@@ -482,20 +472,9 @@ mod tests {
             w: 3,
             ..bucket::Definition::default()
         };
-        state
-            .apply(Command::PutBucket {
-                name: "b".to_owned(),
-                definition,
-            })
-            .unwrap();
+        state.apply(put_bucket("b", definition)).unwrap();
         assert_eq!(state.buckets["~log.1"].numbers, state.buckets["b"].numbers);
-        assert!(
-            state
-                .apply(Command::RemoveBucket {
-                    name: "b".to_owned()
-                })
-                .is_err()
-        );
+        assert!(state.apply(remove_bucket("b")).is_err());
     }
 
     #[test]
@@ -557,12 +536,10 @@ mod tests {
         let mut state = state();
         let name = || "x".to_owned();
         state.apply(Command::Sink(put("x"))).unwrap();
-        let stored = postcard::to_vec(&state).unwrap();
-        assert!(
-            codec::hex(&stored)
-                .ends_with("041c0101780108687474703a2f2f61010203010162010001000101730001")
+        assert_stored_end(
+            &state,
+            "041c0101780108687474703a2f2f61010203010162010001000101730001",
         );
-        assert_eq!(postcard::from_bytes::<State>(&stored).unwrap(), state);
         let commands = [
             put("x"),
             SinkCommand::Remove { name: name() },

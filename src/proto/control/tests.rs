@@ -1,54 +1,39 @@
 //! The control state machine's rules.
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, Chain, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, Chain, Outcome, Via};
 use crate::access::scope::Scope;
 use crate::applied::Applied;
 use crate::control::access::USER_SESSIONS_MAX;
-use crate::control::{ClusterIdentity, Command, Session, State, Token, User};
+use crate::control::members::tests::begun;
+use crate::control::tests::fixtures::{
+    data_token, of_kind, ordered, put_bucket, remove_bucket, user,
+};
+use crate::control::{Command, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
 use crate::level::Level;
 use crate::refusal::Refused;
-use ringfort_base::id::{BucketId, ClusterId, NodeId};
+use ringfort_base::id::BucketId;
 
-fn begun() -> State {
-    let mut state = State::default();
-    let cluster_identity = ClusterIdentity {
-        cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
-        context_secret: [3; 32],
-    };
-    assert_eq!(
-        state.apply(Command::Begin(cluster_identity.clone())),
-        Ok(Applied::Made)
-    );
-    assert_eq!(
-        state.apply(Command::Begin(cluster_identity)),
-        Err(Refused::Begun)
-    );
-    state
+pub(crate) mod fixtures;
+
+#[test]
+fn a_cluster_begins_once() {
+    let mut state = begun();
+    let again = Command::Begin(state.cluster_identity.clone().unwrap());
+    assert_eq!(state.apply(again), Err(Refused::Begun));
 }
 
-fn bucket(name: &str, definition: Definition) -> Command {
-    Command::PutBucket {
-        name: name.to_owned(),
-        definition,
-    }
+fn lww(name: &str) -> Command {
+    put_bucket(name, Definition::default())
 }
 
 #[test]
 fn a_bucket_made_again_has_a_new_number() {
     let mut state = begun();
+    assert_eq!(state.apply(lww("a")), Ok(Applied::Made));
+    assert_eq!(state.apply(lww("a")), Ok(Applied::Unchanged));
     assert_eq!(
-        state.apply(bucket("a", Definition::default())),
-        Ok(Applied::Made)
-    );
-    assert_eq!(
-        state.apply(bucket("a", Definition::default())),
-        Ok(Applied::Unchanged)
-    );
-    assert_eq!(
-        state.apply(bucket(
+        state.apply(put_bucket(
             "a",
             Definition {
                 w: 3,
@@ -57,50 +42,35 @@ fn a_bucket_made_again_has_a_new_number() {
         )),
         Ok(Applied::Changed)
     );
-    let other = Definition {
-        kind: Kind::Siblings,
-        ..Definition::default()
-    };
+    let other = of_kind(Kind::Siblings);
     assert_eq!(
-        state.apply(bucket("a", other)),
+        state.apply(put_bucket("a", other)),
         Err(Refused::KindFixed("a".into()))
     );
-    assert_eq!(
-        state.apply(Command::RemoveBucket { name: "a".into() }),
-        Ok(Applied::Removed)
-    );
-    assert_eq!(
-        state.apply(bucket("a", Definition::default())),
-        Ok(Applied::Made)
-    );
+    assert_eq!(state.apply(remove_bucket("a")), Ok(Applied::Removed));
+    assert_eq!(state.apply(lww("a")), Ok(Applied::Made));
     assert_eq!(state.buckets["a"].id, BucketId(2));
 }
 
 #[test]
 fn a_refused_command_changes_nothing() {
     let mut state = begun();
-    let token = Token {
-        name: "t".into(),
-        hash: [0; 32],
-        rights: vec![Scope::Data].into(),
-        made_ms: 1,
-        expires_ms: None,
-    };
+    let token = data_token();
     assert_eq!(
         state.apply(Command::AddToken(token.clone())),
         Ok(Applied::TokenAdded(1))
     );
     let before = state.clone();
     let refused = [
-        bucket("A", Definition::default()),
-        bucket(
+        lww("A"),
+        put_bucket(
             "a",
             Definition {
                 n: 0,
                 ..Definition::default()
             },
         ),
-        Command::RemoveBucket { name: "x".into() },
+        remove_bucket("x"),
         Command::SetColumns {
             bucket: "x".into(),
             columns: vec![],
@@ -123,14 +93,6 @@ fn a_refused_command_changes_nothing() {
     }
 }
 
-fn user(scopes: &[Scope], password_hash: &str) -> User {
-    User {
-        password_hash: password_hash.to_owned(),
-        scopes: scopes.to_vec(),
-        made_ms: 1,
-    }
-}
-
 fn put(name: &str, user: User) -> Command {
     Command::PutUser {
         name: name.to_owned(),
@@ -147,20 +109,6 @@ fn session(user: &str, key: u8, made_ms: u64) -> Command {
     Command::AddSession {
         key: [key; 32],
         session,
-    }
-}
-
-fn ordered(via: Via, command: Command) -> Command {
-    let by = Attribution {
-        name: "ann".into(),
-        via,
-        from: None,
-        at_ms: 5,
-    };
-    Command::Ordered {
-        by,
-        what: command.describe(),
-        command: Box::new(command),
     }
 }
 
@@ -324,25 +272,15 @@ fn of_two_first_users_one_comes_first() {
 #[test]
 fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
     let mut state = begun();
-    let made = ordered(Via::Session, bucket("a", Definition::default()));
+    let made = ordered(Via::Session, lww("a"));
     assert_eq!(state.apply(made.clone()), Ok(Applied::Made));
     assert_eq!(state.apply(made), Ok(Applied::Unchanged));
-    assert!(
-        state
-            .apply(ordered(Via::Session, bucket("A", Definition::default())))
-            .is_err()
-    );
+    assert!(state.apply(ordered(Via::Session, lww("A"))).is_err());
     assert_eq!(
         state.apply(ordered(Via::Local, Command::Note)),
         Ok(Applied::Noted)
     );
-    let token = Token {
-        name: "t".into(),
-        hash: [7; 32],
-        rights: vec![Scope::Data].into(),
-        made_ms: 1,
-        expires_ms: None,
-    };
+    let token = data_token();
     state
         .apply(ordered(Via::Token, Command::AddToken(token)))
         .unwrap();
@@ -393,9 +331,8 @@ fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
 fn who_proved_a_password_that_was_replaced_meanwhile_is_not_let_in() {
     let mut state = begun();
     let user = User {
-        password_hash: "old".into(),
-        scopes: vec![Scope::Data],
         made_ms: 7,
+        ..user(&[Scope::Data], "old")
     };
     let name = || "ann".to_owned();
     assert_eq!(
@@ -488,13 +425,7 @@ fn who_gets_another_password_or_scopes_is_there_since_the_same_moment() {
 fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
     let mut state = begun();
     let name = || "ann".to_owned();
-    let token = Token {
-        name: "t".into(),
-        hash: [7; 32],
-        rights: vec![Scope::Data].into(),
-        made_ms: 1,
-        expires_ms: None,
-    };
+    let token = data_token();
     let given = [
         Command::AddFirstUser {
             name: name(),
@@ -527,7 +458,7 @@ fn changes_that_many_may_make_push_out_none_of_those_that_few_may_make() {
         };
         let proved = state.users["ann"].password_hash.clone();
         let flood = [
-            bucket(
+            put_bucket(
                 "b",
                 Definition {
                     w: u8::try_from(round % 3).unwrap() + 1,

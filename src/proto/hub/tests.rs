@@ -8,6 +8,7 @@ use super::{
     RECORDS_MAX, REQUEST_LIFETIME_MS, RequestStatus, VersionId,
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
+use crate::control::tests::fixtures::{assert_stored_end, at_level};
 use crate::control::update::preview::Origin;
 use crate::control::{Command, State};
 use crate::level::Level;
@@ -71,12 +72,6 @@ fn offer(version: &str, at_ms: u64) -> HubCommand {
         },
         at_ms,
     }
-}
-
-fn at_level(level: Level) -> State {
-    let mut state = State::default();
-    state.sections.format = level.format();
-    state
 }
 
 fn deploy(state: &mut State, version: &str) {
@@ -224,14 +219,8 @@ fn the_hub_has_these_bytes() {
     }
     state.record_rollback(OfferKind::Release, "2".to_owned());
 
-    let bytes = postcard::to_vec(&state).unwrap();
     let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
-    assert!(
-        codec::hex(&bytes).ends_with(&section),
-        "{}",
-        codec::hex(&bytes)
-    );
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    assert_stored_end(&state, &section);
 }
 
 #[test]

@@ -5,9 +5,9 @@ use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
 use crate::applied::Applied;
 use crate::control::fleets::FleetCommand;
-use crate::control::members::Change;
-use crate::control::members::tests::{admission, begun};
+use crate::control::members::tests::begun;
 use crate::control::schemas::SchemaCommand;
+use crate::control::tests::fixtures::{admit_two_nodes, assert_stored_end};
 use crate::control::update::preflight::{self, Unsupported};
 use crate::control::update::{Progress, Rollout, Stage, Update, UpdateCommand};
 use crate::control::{Command, State};
@@ -25,20 +25,7 @@ const FILE: ReleaseFile = ReleaseFile {
 
 fn three_machines(release: &str) -> State {
     let mut state = begun();
-    for (secret, key) in [(1, 2), (2, 3)] {
-        let invite = Change::Invite {
-            hash: [secret; 32],
-            made_ms: 1,
-            expires_ms: 100,
-            replaces: None,
-        };
-        state.apply(Command::Cluster(invite)).unwrap();
-        state
-            .apply(Command::Cluster(Change::Admit(Box::new(admission(
-                secret, key,
-            )))))
-            .unwrap();
-    }
+    admit_two_nodes(&mut state);
     announce(&mut state, &[1, 2, 3], release);
     state
 }
@@ -246,37 +233,32 @@ fn level_one_has_these_bytes() {
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
 
+/// `golden` has a line for each command, and a last one with the end of the state.
+#[track_caller]
+fn assert_golden(golden: &str, commands: &[Command], state: &State) {
+    let (golden_commands, golden_sections) = golden.trim().rsplit_once('\n').unwrap();
+    let lines = Vec::from_iter(commands.iter().map(|it| codec::hex(&it.to_bytes())));
+    assert_eq!(lines.join("\n"), golden_commands);
+    assert_stored_end(state, golden_sections);
+}
+
 #[test]
 fn level_two_has_these_bytes() {
     let mut state = State::default();
     state.sections.restored_ms = 300;
     state.sections.first_bucket_scoped_by_name = Some(BucketId(7));
     state.sections.site.without_ttl.insert("m".to_owned());
-    let bytes = postcard::to_vec(&state).unwrap();
     let commands = [
         Command::RaiseFloors { at_ms: 300 },
         Command::StartCacheDrops,
-    ]
-    .map(|it| codec::hex(&it.to_bytes()));
-
-    let (golden_commands, golden_sections) = include_str!("golden_level_2.hex")
-        .trim()
-        .rsplit_once('\n')
-        .unwrap();
-    assert_eq!(commands.join("\n"), golden_commands);
-    assert!(
-        codec::hex(&bytes).ends_with(golden_sections),
-        "{}",
-        codec::hex(&bytes)
-    );
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    ];
+    assert_golden(include_str!("golden_level_2.hex"), &commands, &state);
 }
 
 #[test]
 fn volumes_and_the_end_of_presence_have_these_bytes() {
     let mut state = State::default();
     state.sections.fleet_volumes.insert("m".to_owned(), 300);
-    let bytes = postcard::to_vec(&state).unwrap();
     let volume = Command::Fleet(FleetCommand::SetVolume {
         name: "m".to_owned(),
         bytes_per_hour: 300,
@@ -286,20 +268,8 @@ fn volumes_and_the_end_of_presence_have_these_bytes() {
         Command::StopPresence {
             bucket: "b".to_owned(),
         },
-    ]
-    .map(|it| codec::hex(&it.to_bytes()));
-
-    let (golden_commands, golden_sections) = include_str!("golden_level_2_fleets.hex")
-        .trim()
-        .rsplit_once('\n')
-        .unwrap();
-    assert_eq!(commands.join("\n"), golden_commands);
-    assert!(
-        codec::hex(&bytes).ends_with(golden_sections),
-        "{}",
-        codec::hex(&bytes)
-    );
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    ];
+    assert_golden(include_str!("golden_level_2_fleets.hex"), &commands, &state);
 }
 
 #[test]
@@ -336,15 +306,6 @@ fn level_three_has_these_bytes() {
         raise,
     ];
 
-    let (golden_commands, golden_sections) = include_str!("golden_level_3.hex")
-        .trim()
-        .rsplit_once('\n')
-        .unwrap();
-    assert_eq!(
-        commands.map(|it| codec::hex(&it.to_bytes())).join("\n"),
-        golden_commands
-    );
-
     let mut state = State::default();
     state.sections.app_site.is_held = true;
     state.sections.app_site.outputs.insert("b".to_owned());
@@ -352,13 +313,7 @@ fn level_three_has_these_bytes() {
         .sections
         .stamp_floors
         .insert(BucketId(7), crate::kv::object::Stamp(300));
-    let bytes = postcard::to_vec(&state).unwrap();
-    assert!(
-        codec::hex(&bytes).ends_with(golden_sections),
-        "{}",
-        codec::hex(&bytes)
-    );
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    assert_golden(include_str!("golden_level_3.hex"), &commands, &state);
 }
 
 const HEAD: &str = "0105302e332e300105302e332e3005302e322e3001090101010101010101010101010101010101010101010101010101010101010101000005";

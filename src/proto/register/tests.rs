@@ -1,11 +1,11 @@
 //! Rows, floors and lives.
 
 use super::*;
-use crate::access::audit::{Attribution, Via};
+use crate::access::audit::Attribution;
 use crate::control::layout::tests::grown;
 use crate::control::members::Change;
-use crate::control::part::Part;
 use crate::control::recovery::Recovery;
+use crate::control::tests::fixtures::{put_bucket, remove_bucket, remove_node};
 use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::level::Level;
@@ -81,12 +81,7 @@ fn create(state: &mut State, n: u8) -> BucketId {
         w: n / 2 + 1,
         ..Definition::default()
     };
-    state
-        .apply(Command::PutBucket {
-            name: "r".to_owned(),
-            definition,
-        })
-        .unwrap();
+    state.apply(put_bucket("r", definition)).unwrap();
     state.buckets["r"].id
 }
 
@@ -120,25 +115,14 @@ fn fences_jump_exactly_where_rows_may_have_gone_back() {
         has_jumped
     };
     let lost = |node| Change::Lost { node: NodeId(node) };
-    let removed = |node| Change::Parting {
-        part: Part::Remove {
-            node: NodeId(node),
-            accept_loss: true,
-        },
-        seen: None,
-    };
+    let removed = |node| remove_node(NodeId(node), true);
     assert!(!jumps(3, vec![lost(1)]));
     assert!(jumps(3, vec![lost(1), lost(2)]));
     assert!(jumps(1, vec![lost(1)]));
     assert!(jumps(3, vec![removed(1), removed(2)]));
 
     let (mut state, register) = cluster(3);
-    let by = Attribution {
-        name: String::new(),
-        via: Via::Local,
-        from: None,
-        at_ms: 0,
-    };
+    let by = Attribution::local("", 0);
     state
         .recover(Recovery {
             generation: 1,
@@ -147,11 +131,7 @@ fn fences_jump_exactly_where_rows_may_have_gone_back() {
         })
         .unwrap();
     assert_eq!(state.sections.fences.floors[&register], FENCE_JUMP);
-    state
-        .apply(Command::RemoveBucket {
-            name: "r".to_owned(),
-        })
-        .unwrap();
+    state.apply(remove_bucket("r")).unwrap();
     assert!(!state.buckets.contains_key(&refused_bucket(register)));
     let again = create(&mut state, 3);
     assert_eq!(state.sections.fences.floors[&again], 2 * FENCE_JUMP);

@@ -5,8 +5,9 @@ use super::invite::{self, Code};
 use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
 use crate::change_log::change::Cause;
 use crate::change_log::sink::SITE;
-use crate::control::{ClusterIdentity, Command, State};
-use crate::kv::bucket::{Definition, Kind};
+use crate::control::tests::fixtures::{begun_at, of_kind, remove_bucket};
+use crate::control::{Command, State};
+use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
 use crate::level::Level;
@@ -40,15 +41,7 @@ fn link(other: u128, terms: Terms, kind: Kind) -> Command {
     let theirs = terms
         .buckets
         .iter()
-        .map(|name| {
-            (
-                name.clone(),
-                Definition {
-                    kind,
-                    ..Definition::default()
-                },
-            )
-        })
+        .map(|name| (name.clone(), of_kind(kind)))
         .collect();
     let link = Box::new(Link {
         other: ClusterId(other),
@@ -64,22 +57,9 @@ fn link(other: u128, terms: Terms, kind: Kind) -> Command {
     })
 }
 
-fn begun() -> State {
-    let mut state = State::default();
-    let cluster_identity = ClusterIdentity {
-        cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
-        context_secret: [0; 32],
-    };
-    state.apply(Command::Begin(cluster_identity)).unwrap();
-    state.sections.format = Level::OLDEST.format();
-    state
-}
-
 #[test]
 fn a_link_only_grows_and_a_refusal_changes_nothing() {
-    let mut state = begun();
+    let mut state = begun_at(Level::OLDEST);
     state
         .apply(link(2, terms(&["b"], Direction::Both), Kind::Lww))
         .unwrap();
@@ -111,12 +91,7 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
             link(2, terms(&["b", "~log.1"], Direction::Both), Kind::Lww),
             "no bucket name",
         ),
-        (
-            Command::RemoveBucket {
-                name: "b".to_owned(),
-            },
-            "site rm",
-        ),
+        (remove_bucket("b"), "site rm"),
     ] {
         let refused = state.apply(command).unwrap_err().to_string();
         assert!(refused.contains(why), "{refused}");
@@ -131,18 +106,12 @@ fn a_link_only_grows_and_a_refusal_changes_nothing() {
         .apply(link(3, terms(&["b"], Direction::Receive), Kind::Lww))
         .unwrap();
     assert!(state.sink(SITE).is_err());
-    assert!(
-        state
-            .apply(Command::RemoveBucket {
-                name: "b".to_owned()
-            })
-            .is_err()
-    );
+    assert!(state.apply(remove_bucket("b")).is_err());
 }
 
 #[test]
 fn stored_and_sent_forms_keep_their_bytes() {
-    let mut state = begun();
+    let mut state = begun_at(Level::OLDEST);
     let terms = terms(&["a"], Direction::Send);
     let invite = Command::Site(SiteCommand::Invite(Invite {
         hash: [7; 32],

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 
 use crate::applied::Applied;
-use crate::control::{ClusterIdentity, Command, State};
+use crate::control::tests::fixtures::begun_at;
+use crate::control::{Command, State};
 use crate::kv::bucket;
 use crate::level::Level;
 use crate::refusal::Refused;
@@ -18,7 +19,6 @@ use crate::tasks::ledger::End;
 use crate::tasks::program::Holder;
 use crate::tasks::state::{Change, Decision, Leader, TaskCommand};
 use ringfort_base::codec;
-use ringfort_base::id::{ClusterId, NodeId};
 
 const LEADER: Leader = Leader { term: 1, node: 1 };
 
@@ -49,15 +49,7 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
 }
 
 fn with_source() -> State {
-    let mut state = State::default();
-    let cluster_identity = ClusterIdentity {
-        cluster: ClusterId(1),
-        node: NodeId(1),
-        at_ms: 1,
-        context_secret: [0; 32],
-    };
-    state.apply(Command::Begin(cluster_identity)).unwrap();
-    state.sections.format = Level::OLDEST.format();
+    let mut state = begun_at(Level::OLDEST);
     assert_eq!(
         apply(&mut state, put("s", json!({ "secret": "word" }))),
         Ok(Applied::Made)
@@ -139,6 +131,11 @@ fn report(
 fn run(state: &mut State, tick_ms: u64, trouble: Option<ImportFailure>, memory: Memory) {
     let fence = begin(state, tick_ms);
     apply(state, report(fence, tick_ms, trouble, memory)).unwrap();
+}
+
+fn miss(state: &mut State, tick_ms: u64) {
+    let trouble = Some(ImportFailure::Unreachable);
+    run(state, tick_ms, trouble, Memory::default());
 }
 
 fn imported(fence: u64) -> Memory {
@@ -258,20 +255,10 @@ fn a_file_is_skipped_only_while_every_try_since_its_import_is_known() {
     run(&mut state, 10, None, imported(1));
     assert!(source(&state).imported(2, BucketId(7)).is_some());
     assert!(source(&state).imported(2, BucketId(8)).is_none());
-    run(
-        &mut state,
-        20,
-        Some(ImportFailure::Unreachable),
-        Memory::default(),
-    );
+    miss(&mut state, 20);
     assert!(source(&state).imported(3, BucketId(7)).is_some());
     let silent = begin(&mut state, 20);
-    run(
-        &mut state,
-        20,
-        Some(ImportFailure::Unreachable),
-        Memory::default(),
-    );
+    miss(&mut state, 20);
     assert!(source(&state).imported(5, BucketId(7)).is_none());
     assert!(apply(&mut state, report(silent, 20, None, imported(silent))).is_err());
     // The definition changes while a try runs.
@@ -290,12 +277,7 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
     let failure =
         |state: &State, members| source(state).failure(state.source("s").unwrap().1, members);
     for misses in 1..=4 {
-        run(
-            &mut state,
-            10,
-            Some(ImportFailure::Unreachable),
-            Memory::default(),
-        );
+        miss(&mut state, 10);
         assert_eq!(
             [1, 3].map(|members| failure(&state, members).is_some()),
             [misses >= 3, misses >= 4]
@@ -306,12 +288,7 @@ fn a_bad_file_fails_at_once_and_misses_only_after_every_machine_had_its_turn() {
         state.source("s").unwrap().1.run.is_none(),
         "the same file needs no second try"
     );
-    run(
-        &mut state,
-        20,
-        Some(ImportFailure::Unreachable),
-        Memory::default(),
-    );
+    miss(&mut state, 20);
     assert_eq!(failure(&state, 3), Some(ImportFailure::Empty));
     let fence = begin(&mut state, 20);
     assert!(apply(&mut state, approve(3)).is_err());

@@ -1,40 +1,22 @@
 //! A node alone: what its group of one keeps through restarts, snapshots and slow disks.
 
-use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::task::Poll;
 use std::time::Duration;
 use std::{fs, thread};
 
 use crate::consensus::{Consensus, Proposal};
-use crate::group::tests::{begin, cluster_identity, put};
-use crate::group::{Group, StartMode};
-use crate::lane::NoPeers;
+use crate::group::Group;
+use crate::group::tests::{
+    accept_loss, add_session, add_token, begin, many_columns, open, put, put_admin, recovery,
+    remove,
+};
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
-use ringfort_proto::access::audit::{Attribution, Via};
-use ringfort_proto::access::rights::Rights;
-use ringfort_proto::access::scope::Scope;
 use ringfort_proto::applied::Applied;
-use ringfort_proto::control::recovery::Recovery;
-use ringfort_proto::control::{Command, Session, Token, User};
+use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::level::Level;
-
-async fn open(dir: &Path) -> Group {
-    // Where one is there already, nothing is founded.
-    let on_poison = Box::new(|error: &_| panic!("{error}"));
-    Group::open(
-        dir,
-        NodeId(1),
-        StartMode::Found(cluster_identity(1)),
-        Arc::new(NoPeers),
-        on_poison,
-    )
-    .await
-    .unwrap()
-    .0
-}
 
 /// As where a client goes away while its command is on its way to the disk.
 async fn give_up_at_the_first_wait(proposal: Proposal<'_>) {
@@ -84,7 +66,7 @@ async fn a_command_whose_client_went_away_counts_for_every_later_one() {
     group.propose(begin()).await.unwrap();
     give_up_at_the_first_wait(group.propose(put("a"))).await;
     assert_eq!(group.propose(put("b")).await, Ok(Applied::Made));
-    give_up_at_the_first_wait(group.propose(Command::RemoveBucket { name: "b".into() })).await;
+    give_up_at_the_first_wait(group.propose(remove("b"))).await;
     // Of two that are under way at once either may come first.
     let mut shown = group.watch();
     shown
@@ -92,10 +74,7 @@ async fn a_command_whose_client_went_away_counts_for_every_later_one() {
         .await
         .unwrap();
     assert!(
-        group
-            .propose(Command::RemoveBucket { name: "b".into() })
-            .await
-            .is_err(),
+        group.propose(remove("b")).await.is_err(),
         "it is removed already"
     );
     let before = group.state();
@@ -132,24 +111,8 @@ async fn the_state_survives_restarts_and_snapshots() {
     assert!(segments < 6, "the past is purged: {segments} files");
     let group = open(dir.path()).await;
     assert_eq!(group.state(), before);
-    assert!(
-        group
-            .propose(Command::RemoveBucket { name: "b".into() })
-            .await
-            .is_err()
-    );
+    assert!(group.propose(remove("b")).await.is_err());
     group.close();
-}
-
-/// Enough for a snapshot, in one command of which nothing but its own bytes is left.
-fn many_columns(round: u32) -> Command {
-    let columns = (0..1500)
-        .map(|i| format!("column {round} {i:040}"))
-        .collect();
-    Command::SetColumns {
-        bucket: "a".into(),
-        columns,
-    }
 }
 
 /// Proposes commands until the first snapshot is on its way, and some for two more.
@@ -236,39 +199,10 @@ async fn a_command_copies_only_what_it_changes() {
     let dir = tempfile::tempdir().unwrap();
     let group = open(dir.path()).await;
     fill(&group).await;
-    let user = User {
-        password_hash: "x".into(),
-        scopes: vec![Scope::Admin],
-        made_ms: 1,
-    };
-    group
-        .propose(Command::PutUser {
-            name: "ann".into(),
-            user,
-        })
-        .await
-        .unwrap();
-    let token = Token {
-        name: "t".into(),
-        hash: [2; 32],
-        rights: Rights::default(),
-        made_ms: 1,
-        expires_ms: None,
-    };
-    group.propose(Command::AddToken(token)).await.unwrap();
+    group.propose(put_admin()).await.unwrap();
+    group.propose(add_token()).await.unwrap();
     let before = group.state();
-    let session = Session {
-        user: "ann".into(),
-        made_ms: 1,
-        expires_ms: 2,
-    };
-    group
-        .propose(Command::AddSession {
-            key: [4; 32],
-            session,
-        })
-        .await
-        .unwrap();
+    group.propose(add_session()).await.unwrap();
     let after = group.state();
     assert!(
         (before.sessions.len(), after.sessions.len()) == (0, 1),
@@ -297,30 +231,13 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     group.close();
     drop(group);
     // All of it is in a snapshot, and of the log nothing is left.
-    let by = Attribution {
-        name: "local owner".to_owned(),
-        via: Via::Local,
-        from: None,
-        at_ms: 7,
-    };
-    let recovery = Recovery {
-        generation: 1,
-        lost: [].into(),
-        by,
-    };
-    recover::recover(&dir, &base.path().join("aside-1"), NodeId(1), recovery).unwrap();
+    let aside = base.path().join("aside-1");
+    recover::recover(&dir, &aside, NodeId(1), recovery(1, &[])).unwrap();
     let path = dir.join(snapshot::NAME);
     let mut bytes = fs::read(&path).unwrap();
     bytes[9] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let lost = recover::accept_loss(
-        &dir,
-        &base.path().join("aside-2"),
-        NodeId(1),
-        cluster_identity(1),
-        &|| Ok(Default::default()),
-    )
-    .unwrap();
+    let lost = accept_loss(&dir, &base.path().join("aside-2"));
     assert!(
         lost.iter()
             .any(|lost| lost.contains("the cluster begins again")),
@@ -328,16 +245,8 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     );
     let group = open(&dir).await;
     let state = group.state();
-    assert_eq!(
-        state
-            .cluster_identity
-            .as_ref()
-            .map(|cluster_identity| cluster_identity.cluster),
-        before
-            .cluster_identity
-            .as_ref()
-            .map(|cluster_identity| cluster_identity.cluster)
-    );
+    let cluster_of = |state: &State| state.cluster_identity.as_ref().map(|it| it.cluster);
+    assert_eq!(cluster_of(&state), cluster_of(&before));
     assert!(
         state.layout.version > before.layout.version,
         "what the node adopted is behind this"

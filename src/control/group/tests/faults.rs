@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
-use crate::group::tests::{Cluster, Net, cluster_identity, eventually, is_refusal, names, put};
-use crate::group::{Group, StartMode};
-use crate::lane::NoPeers;
-use crate::message::{Request, RequestFrame};
+use crate::group::StartMode;
+use crate::group::tests::{Cluster, Net, ask, eventually, is_refusal, names, open_with, put};
+use crate::message::Request;
 use crate::task::spawn;
 use crate::types::Ballot;
-use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::applied::Applied;
@@ -215,18 +213,10 @@ async fn a_leader_with_a_slow_disk_sends_heartbeats_for_two_seconds_and_then_ste
         (!follower.0.has_live_leader()).then_some(())
     })
     .await;
-    let word = |ballot| {
-        RequestFrame {
-            generation: 0,
-            ask: Request::StillLeads(ballot),
-        }
-        .seal()
-    };
-    follower
-        .handle(led.0.me, word(Ballot { term: 0, ..ballot }))
-        .await;
+    let outdated = Ballot { term: 0, ..ballot };
+    ask(&follower, leader, Request::StillLeads(outdated)).await;
     assert!(!follower.0.has_live_leader(), "of an earlier term");
-    follower.handle(led.0.me, word(ballot)).await;
+    ask(&follower, leader, Request::StillLeads(ballot)).await;
     assert!(follower.0.has_live_leader());
     // What lasts for two seconds did not begin before the clock did.
     eventually("time to stall", || {
@@ -243,15 +233,7 @@ async fn a_group_that_ends_by_itself_ends_the_process() {
     let dir = tempfile::tempdir().unwrap();
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let on_poison = Box::new(move |error: &JournalError| sender.send(error.to_string()).unwrap());
-    let opened = Group::open(
-        dir.path(),
-        NodeId(1),
-        StartMode::Found(cluster_identity(1)),
-        Arc::new(NoPeers),
-        on_poison,
-    )
-    .await;
-    let group = opened.unwrap().0;
+    let group = open_with(dir.path(), on_poison).await;
     group.0.raft.shutdown().await.unwrap();
     assert!(receiver.await.unwrap().contains("the control group ended"));
     assert!(is_refusal(&group.propose(put("late")).await));

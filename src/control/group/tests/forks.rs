@@ -5,10 +5,11 @@ use std::fs;
 use crate::consensus::Consensus;
 use crate::fork::Fork;
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, copy_files, eventually, names, put, recovery};
-use crate::message::{Request, RequestFrame, Response, ResponseFrame};
+use crate::group::tests::{
+    Cluster, append, ask, copy_files, eventually, leader_ballot, names, put, recovery,
+};
+use crate::message::{Request, Response};
 use crate::recover;
-use crate::types::Ballot;
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 use ringfort_proto::control::history::Lineage;
@@ -17,11 +18,7 @@ async fn start_and_create(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
     for node in nodes {
         cluster.start(*node, StartMode::Known).await;
     }
-    cluster
-        .node(cluster.leader().await)
-        .propose(put(bucket))
-        .await
-        .unwrap();
+    cluster.commit(cluster.leader().await, put(bucket)).await;
     cluster.agree().await;
 }
 
@@ -29,7 +26,7 @@ async fn start_and_create(cluster: &mut Cluster, nodes: &[u64], bucket: &str) {
 async fn forked() -> Cluster {
     let mut cluster = Cluster::of(3).await;
     cluster.raise_level().await;
-    cluster.node(1).propose(put("first")).await.unwrap();
+    cluster.commit(1, put("first")).await;
     cluster.agree().await;
     for node in 1..=3 {
         cluster.kill(node).await;
@@ -46,7 +43,7 @@ async fn forked() -> Cluster {
             .unwrap();
     }
     start_and_create(&mut cluster, &[1, 2], "notices").await;
-    cluster.node(1).propose(put("later")).await.unwrap();
+    cluster.commit(1, put("later")).await;
 
     cluster.start(3, StartMode::Known).await;
     cluster
@@ -116,25 +113,11 @@ async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown
     cluster.raise_level().await;
     let group = cluster.node(1);
     group.propose(put("a")).await.unwrap();
-    let send = async |ask| {
-        let response = group
-            .handle(NodeId(2), RequestFrame { generation: 0, ask }.seal())
-            .await;
-        ResponseFrame::unseal(&response).unwrap().answer
-    };
+    let send = async |request| ask(&group, 2, request).await;
 
-    let ballot = Ballot {
-        term: 9,
-        node: 2,
-        committed: true,
-    };
-    let append = Request::Append {
-        ballot,
-        before: None,
-        lines: Vec::new(),
-        committed: None,
-    };
-    assert_eq!(send(append.clone()).await, Response::NotIntroduced);
+    let ballot = leader_ballot(9, 2);
+    let heartbeat = append(ballot, Vec::new());
+    assert_eq!(send(heartbeat.clone()).await, Response::NotIntroduced);
     assert_eq!(
         send(Request::Introduce {
             ballot,
@@ -143,7 +126,7 @@ async fn a_node_with_a_history_takes_no_entries_from_a_leader_that_has_not_shown
         .await,
         Response::Diverged
     );
-    assert_eq!(send(append).await, Response::NotIntroduced);
+    assert_eq!(send(heartbeat).await, Response::NotIntroduced);
     cluster.close();
 }
 

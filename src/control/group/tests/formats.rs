@@ -1,13 +1,9 @@
 //! What is stored and sent, in bytes that are never edited; and what is neither a question nor an
 //! answer.
 
-use std::sync::Arc;
-
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
-use crate::group::tests::{begin, cluster_identity};
-use crate::group::{Group, StartMode};
-use crate::lane::NoPeers;
+use crate::group::tests::{add_session, append, begin, leader_ballot, open, put_admin, session};
 use crate::log::record::{Base, Record};
 use crate::message::{
     CONTROL_MESSAGE_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
@@ -21,7 +17,7 @@ use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::applied::Applied;
-use ringfort_proto::control::{Command, Session, State, Token, User};
+use ringfort_proto::control::{Command, State, Token};
 use ringfort_proto::refusal::Refused;
 
 const ID: EntryId = EntryId {
@@ -124,26 +120,7 @@ fn state() -> State {
         from: None,
         at_ms: 5,
     };
-    let user = User {
-        password_hash: "x".into(),
-        scopes: vec![Scope::Admin],
-        made_ms: 1,
-    };
-    let session = Session {
-        user: "ann".into(),
-        made_ms: 1,
-        expires_ms: 2,
-    };
-    for command in [
-        Command::PutUser {
-            name: "ann".into(),
-            user,
-        },
-        Command::AddSession {
-            key: [4; 32],
-            session,
-        },
-    ] {
+    for command in [put_admin(), add_session()] {
         let order = Command::Ordered {
             by: by.clone(),
             what: command.describe(),
@@ -217,16 +194,7 @@ fn a_request_and_its_response_are_sent_in_these_bytes() {
 #[tokio::test]
 async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let on_poison = Box::new(|error: &_| panic!("{error}"));
-    let opened = Group::open(
-        dir.path(),
-        NodeId(1),
-        StartMode::Found(cluster_identity(1)),
-        Arc::new(NoPeers),
-        on_poison,
-    )
-    .await;
-    let group = opened.unwrap().0;
+    let group = open(dir.path()).await;
     group.propose(begin()).await.unwrap();
     let before = (group.status().term, group.status().last);
     let response_to = async |body: Vec<u8>| {
@@ -238,13 +206,9 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
     for size in [0, 100, CONTROL_MESSAGE_BYTES_MAX + 1] {
         assert!(unable(&response_to(vec![7; size]).await), "{size}");
     }
-    let ask = async |ask: Request| response_to(RequestFrame { generation: 0, ask }.seal()).await;
+    let ask = async |request: Request| response_to(request.seal(0)).await;
     // Nobody stands or leads for node 1 but itself.
-    let own = Ballot {
-        term: 9,
-        node: 1,
-        committed: true,
-    };
+    let own = leader_ballot(9, 1);
     assert!(unable(
         &ask(Request::Vote {
             ballot: own,
@@ -253,41 +217,23 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
         .await
     ));
     assert!(unable(&ask(Request::StillLeads(own)).await));
-    let ballot = Ballot {
-        term: 9,
-        node: 2,
-        committed: true,
-    };
+    let ballot = leader_ballot(9, 2);
     let line = |index, members| LogEntry {
         id: EntryId { index, ..ID },
         content: EntryContent::Members(members),
     };
-    let append = |lines| Request::Append {
-        ballot,
-        before: None,
-        lines,
-        committed: None,
+    let with_voters = |voters| Members {
+        voters,
+        learners: [].into(),
     };
     for lines in [
         vec![line(0, Members::default())],
-        vec![line(
-            0,
-            Members {
-                voters: vec![[1].into(), [].into()],
-                learners: [].into(),
-            },
-        )],
-        vec![line(
-            0,
-            Members {
-                voters: vec![(0..1000).collect()],
-                learners: [].into(),
-            },
-        )],
+        vec![line(0, with_voters(vec![[1].into(), [].into()]))],
+        vec![line(0, with_voters(vec![(0..1000).collect()]))],
         vec![line(5, Members::sole(2))],
         vec![line(0, Members::sole(2)), line(2, Members::sole(2))],
     ] {
-        assert!(unable(&ask(append(lines)).await));
+        assert!(unable(&ask(append(ballot, lines)).await));
     }
     let membership = MembershipEntry {
         id: Some(ID),
@@ -321,11 +267,6 @@ async fn an_invalid_or_forged_request_is_refused_and_changes_nothing() {
 
 #[test]
 fn a_command_keeps_the_number_that_it_is_stored_under() {
-    let session = || Session {
-        user: "ann".into(),
-        made_ms: 1,
-        expires_ms: 2,
-    };
     let commands = [
         (
             14,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, cluster_identity, eventually, names, put, recovery};
-use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
+use crate::group::tests::{Cluster, ask, eventually, many_columns, names, put, recovery, remove};
+use crate::message::{Proposed, Request, Response, ResponseFrame, Role};
 use crate::recover;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -21,9 +21,9 @@ use ringfort_proto::refusal::Refused;
 async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_and_after_a_restart_of_all()
  {
     let mut cluster = Cluster::of_one().await;
-    cluster.node(1).propose(put("alone")).await.unwrap();
+    cluster.commit(1, put("alone")).await;
     cluster.restart(1).await;
-    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
+    cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     eventually("its copy", || {
@@ -40,7 +40,7 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
         second.state().buckets.contains_key("by-a-learner"),
         "shown where it was given"
     );
-    cluster.start(3, StartMode::Join(cluster_identity(3))).await;
+    cluster.join(3).await;
     cluster.set_members(&[1, 2, 3]).await;
     for node in 1..=3 {
         let group = cluster.node(node);
@@ -60,11 +60,8 @@ async fn a_lone_directory_grows_to_three_and_every_node_takes_commands_before_an
             what: "bucket",
             name: "none".into(),
         };
-        let removal = Command::RemoveBucket {
-            name: "none".into(),
-        };
         assert_eq!(
-            group.propose(removal).await,
+            group.propose(remove("none")).await,
             Err(ProposeError::Refused(missing))
         );
         group.catch_up().await.unwrap();
@@ -100,7 +97,7 @@ fn bad_name() -> ProposeError {
 #[tokio::test]
 async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
     let mut cluster = Cluster::of_one().await;
-    cluster.node(1).propose(put("a")).await.unwrap();
+    cluster.commit(1, put("a")).await;
     let before = cluster.node(1).state();
     cluster.kill(1).await;
     let began = time::mono();
@@ -128,15 +125,9 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
 
 /// Enough for a snapshot, in a few commands of which nothing but their own bytes is left.
 async fn fill(cluster: &Cluster, node: u64) {
-    cluster.node(node).propose(put("a")).await.unwrap();
+    cluster.commit(node, put("a")).await;
     for round in 0..20 {
-        let columns = (0..1500)
-            .map(|i| format!("column {round} {i:040}"))
-            .collect();
-        let command = Command::SetColumns {
-            bucket: "a".into(),
-            columns,
-        };
+        let command = many_columns(round);
         assert_eq!(
             cluster.node(node).propose(command).await,
             Ok(Applied::Changed)
@@ -158,7 +149,7 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
     fill(&cluster, 1).await;
     let first = cluster.node(1);
     eventually("a purge", || first.0.metrics().purged).await;
-    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
+    cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
     let second = cluster.node(2);
     let state = cluster.node(1).state();
@@ -175,18 +166,14 @@ async fn who_lacks_what_is_purged_takes_a_snapshot_and_keeps_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_counts_no_more() {
     let mut cluster = Cluster::of(3).await;
-    cluster.start(4, StartMode::Join(cluster_identity(4))).await;
+    cluster.join(4).await;
     cluster.set_members(&[1, 2, 3, 4]).await;
     let survivor = if cluster.leader().await == 3 { 2 } else { 3 };
-    cluster.node(survivor).propose(put("kept")).await.unwrap();
+    cluster.commit(survivor, put("kept")).await;
     cluster.agree().await;
     // A learner knows more than the survivor.
     cluster.isolate(survivor);
-    cluster
-        .node(4)
-        .propose(put("only-elsewhere"))
-        .await
-        .unwrap();
+    cluster.commit(4, put("only-elsewhere")).await;
     let knows_more = cluster.node(4).status().last;
     for node in 1..=3 {
         cluster.kill(node).await;
@@ -226,12 +213,12 @@ async fn after_two_of_three_voters_are_lost_a_survivor_goes_on_and_what_is_old_c
         .unwrap();
     assert_eq!((asked.generation, asked.role), (7, Role::Learner));
     // A lost voter that turns up is not heard, whatever it says.
-    for ask in [
+    for request in [
         Request::Status,
         Request::PreVoteCheck { last: knows_more },
         Request::Propose(Blob(put("old").to_bytes().into())),
     ] {
-        let frame = RequestFrame { generation: 6, ask }.seal();
+        let frame = request.seal(6);
         let reply = ResponseFrame::unseal(&group.handle(NodeId(1), frame).await).unwrap();
         assert_eq!((reply.answer, reply.generation), (Response::Over, 7));
     }
@@ -275,14 +262,8 @@ async fn a_node_speaks_for_itself_only() {
         command: Box::new(command.clone()),
     };
     let give = async |command: &Command, from: NodeId| {
-        let frame = RequestFrame {
-            generation: 0,
-            ask: Request::Propose(Blob(command.to_bytes().into())),
-        }
-        .seal();
-        ResponseFrame::unseal(&leader.handle(from, frame).await)
-            .unwrap()
-            .answer
+        let request = Request::Propose(Blob(command.to_bytes().into()));
+        ask(&leader, from.0, request).await
     };
     let before = leader.state();
     for command in [&report, &ordered(&report), &lost, &announce] {

@@ -4,25 +4,15 @@
 use std::time::Duration;
 
 use crate::consensus::Consensus;
-use crate::group::tests::{Cluster, copy_files, eventually, names, put};
-use crate::group::{Group, StartMode};
-use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
+use crate::group::StartMode;
+use crate::group::tests::{
+    Cluster, append, ask, copy_files, eventually, leader_ballot, names, put,
+};
+use crate::message::{Appended, Request, Response};
 use crate::types::Ballot;
-use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::durability::VoteGuard;
 
 const WITHIN: Duration = Duration::from_secs(2);
-
-async fn ask(group: &Group, from: u64, ask: Request) -> Response {
-    let generation = group.state().generation;
-    ResponseFrame::unseal(
-        &group
-            .handle(NodeId(from), RequestFrame { generation, ask }.seal())
-            .await,
-    )
-    .unwrap()
-    .answer
-}
 
 /// Who led as its journal was copied gives out no number twice, and votes when it has all that it
 /// may have acked.
@@ -30,7 +20,7 @@ async fn ask(group: &Group, from: u64, ask: Request) -> Response {
 async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it() {
     let mut cluster = Cluster::of(3).await;
     let victim = cluster.leader().await;
-    cluster.node(victim).propose(put("before")).await.unwrap();
+    cluster.commit(victim, put("before")).await;
     let others: Vec<u64> = (1..=3).filter(|node| *node != victim).collect();
     cluster.kill(victim).await;
     let kept = cluster.dirs[&victim].path().join("kept");
@@ -74,20 +64,11 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         .await,
         Response::PreVoteGranted(false)
     );
-    let append = |term| {
-        let ballot = Ballot {
-            term,
-            node: from,
-            committed: true,
-        };
-        Request::Append {
-            ballot,
-            before: None,
-            lines: Vec::new(),
-            committed: None,
-        }
-    };
-    std::assert_matches!(ask(&group, from, append(term)).await, Response::Unable(_));
+    let heartbeat = |term| append(leader_ballot(term, from), Vec::new());
+    std::assert_matches!(
+        ask(&group, from, heartbeat(term)).await,
+        Response::Unable(_)
+    );
     let floor = loop {
         if let Some(floor) = group.term_floor(WITHIN).await {
             break floor;
@@ -100,7 +81,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
         node: victim,
         committed: false,
     }));
-    assert_eq!(ask(&group, from, append(floor - 1)).await, higher);
+    assert_eq!(ask(&group, from, heartbeat(floor - 1)).await, higher);
     eventually("a voter that is caught up", || {
         (group.vote_guard() == VoteGuard::Kept).then_some(())
     })

@@ -7,15 +7,17 @@ use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::group::StartMode;
-use crate::group::tests::{Cluster, cluster_identity, eventually, names, put, recovery};
+use crate::group::tests::{
+    Cluster, accept_loss, add_token, cluster_identity, eventually, many_columns, names, put,
+    recovery, remove,
+};
 use crate::recover::salvage;
 use crate::types::{EntryId, Members, MembershipEntry};
 use crate::{copy, log, recover, snapshot};
 use ringfort_base::id::{ClusterId, NodeId};
-use ringfort_proto::access::rights::Rights;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::cluster::durability::VoteGuard;
-use ringfort_proto::control::{Command, State, Token};
+use ringfort_proto::control::{Command, State};
 use ringfort_store::memory;
 
 /// Starts a stopped node three times, and creates a bucket in each run.
@@ -81,7 +83,7 @@ async fn what_release_0_5_0_left_after_recover_control_or_the_doctor_opens() {
 async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_any_number_of_times()
 {
     let mut cluster = Cluster::of_one().await;
-    cluster.start(2, StartMode::Join(cluster_identity(2))).await;
+    cluster.join(2).await;
     cluster.kill(2).await;
     let leader = cluster.node(1);
     let first = EntryId {
@@ -112,20 +114,10 @@ async fn a_node_that_is_killed_between_its_first_snapshot_and_the_purge_starts_a
 #[tokio::test]
 async fn restarts_do_not_put_off_the_snapshot() {
     let mut cluster = Cluster::of_one().await;
-    cluster.node(1).propose(put("a")).await.unwrap();
+    cluster.commit(1, put("a")).await;
     for round in 0..8 {
-        let columns = (0..1500)
-            .map(|i| format!("column {round} {i:040}"))
-            .collect();
-        cluster
-            .restart(1)
-            .await
-            .propose(Command::SetColumns {
-                bucket: "a".into(),
-                columns,
-            })
-            .await
-            .unwrap();
+        cluster.restart(1).await;
+        cluster.commit(1, many_columns(round)).await;
     }
     eventually("a snapshot", || {
         cluster.dir(1).join(snapshot::NAME).exists().then_some(())
@@ -151,14 +143,7 @@ async fn stopped_with_four_buckets() -> (Cluster, Arc<State>) {
     let cluster = Cluster::of_one().await;
     let group = cluster.net.nodes.lock().remove(&1).unwrap();
     group.keep_copy(&cluster.dir(1), ClusterId(5));
-    let token = Token {
-        name: "t".into(),
-        hash: [2; 32],
-        rights: Rights::default(),
-        made_ms: 1,
-        expires_ms: None,
-    };
-    let commands = [Command::AddToken(token), Command::RemoveToken { id: 1 }];
+    let commands = [add_token(), Command::RemoveToken { id: 1 }];
     for command in ["first", "second", "third", "fourth"]
         .map(put)
         .into_iter()
@@ -180,14 +165,7 @@ fn repair(cluster: &Cluster) -> (Vec<String>, State) {
         salvage::heal_member(&dir, cluster_identity(1)).is_err(),
         "a single node waits for an operator"
     );
-    let lost = recover::accept_loss(
-        &dir,
-        &aside(cluster),
-        NodeId(1),
-        cluster_identity(1),
-        &|| Ok(Default::default()),
-    )
-    .unwrap();
+    let lost = accept_loss(&dir, &aside(cluster));
     (lost, recover::examine(&dir).unwrap().0)
 }
 
@@ -235,15 +213,7 @@ async fn the_copy_follows_the_removal_of_a_bucket() {
     let group = cluster.node(1);
     group.keep_copy(&cluster.dir(1), ClusterId(5));
 
-    for (command, is_present) in [
-        (put("a"), true),
-        (
-            Command::RemoveBucket {
-                name: "a".to_owned(),
-            },
-            false,
-        ),
-    ] {
+    for (command, is_present) in [(put("a"), true), (remove("a"), false)] {
         group.propose(command).await.unwrap();
         let has_bucket = || {
             Some(
@@ -311,14 +281,7 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
             fs::rename(aside(&cluster), &dir)
         }
         .unwrap();
-        let again = recover::accept_loss(
-            &dir,
-            &aside(&cluster),
-            NodeId(1),
-            cluster_identity(1),
-            &|| Ok(Default::default()),
-        )
-        .unwrap();
+        let again = accept_loss(&dir, &aside(&cluster));
         assert!(again[0].contains(&lost[0]), "{again:?}");
         assert_eq!(recover::examine(&dir).unwrap().0.buckets, before.buckets);
         keeps_working(&mut cluster, 1).await;
@@ -329,7 +292,7 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
 async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others() {
     let mut cluster = Cluster::of(3).await;
     for name in ["first", "second", "third"] {
-        cluster.node(1).propose(put(name)).await.unwrap();
+        cluster.commit(1, put(name)).await;
     }
     let before = cluster.agree().await;
     cluster.kill(1).await;

@@ -1,8 +1,7 @@
 //! One node is behind a line of 300 ms and 1 Mbit/s.
 
 use crate::consensus::Consensus;
-use crate::group::StartMode;
-use crate::group::tests::{Cluster, cluster_identity, eventually, put};
+use crate::group::tests::{Cluster, eventually, put};
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
@@ -21,17 +20,17 @@ fn largest(letter: char) -> Command {
 async fn with_bucket(nodes: u64) -> Cluster {
     let cluster = Cluster::of(nodes).await;
     cluster.raise_level().await;
-    cluster.node(1).propose(put("a")).await.unwrap();
+    cluster.commit(1, put("a")).await;
     cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_a_slow_line_joins_and_catches_up() {
     let mut cluster = with_bucket(1).await;
-    cluster.node(1).propose(largest('a')).await.unwrap();
+    cluster.commit(1, largest('a')).await;
 
     cluster.slow_down(2);
-    let slow = cluster.start(2, StartMode::Join(cluster_identity(2))).await;
+    let slow = cluster.join(2).await;
     cluster.set_members(&[1, 2]).await;
     assert_eq!(slow.propose(put("b")).await, Ok(Applied::Made));
     cluster.agree().await;
@@ -52,11 +51,7 @@ async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
     );
 
     // The other two commit this one long before it has arrived.
-    cluster
-        .node(follower % 3 + 1)
-        .propose(largest('b'))
-        .await
-        .unwrap();
+    cluster.commit(follower % 3 + 1, largest('b')).await;
     cluster.node(follower).catch_up().await.unwrap();
     cluster.close();
 }

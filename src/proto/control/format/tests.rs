@@ -3,6 +3,7 @@
 use crate::applied::Applied;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change};
+use crate::control::tests::fixtures::{assert_stored_end, new_invite};
 use crate::control::update::{Progress, UpdateCommand};
 use crate::control::{Command, State};
 use crate::level::Level;
@@ -23,12 +24,7 @@ fn all_run(state: &mut State, release: &str) {
 }
 
 fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
-    let _made_before = state.apply(Command::Cluster(Change::Invite {
-        hash: [1; 32],
-        made_ms: 1,
-        expires_ms: 100,
-        replaces: None,
-    }));
+    let _made_before = state.apply(Command::Cluster(new_invite(1, None)));
     let admission = Admission {
         release: release.to_owned(),
         ..admission(1, 2)
@@ -286,9 +282,7 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
     let mut state = State::default();
     state.sections.restored_copy = Some(copy);
     state.sections.app_buckets.insert([7; 32], buckets);
-    let bytes = postcard::to_vec(&state).unwrap();
-    assert!(codec::hex(&bytes).ends_with(&format!("1904016301741a2701{package}010162010162")));
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    assert_stored_end(&state, &format!("1904016301741a2701{package}010162010162"));
 }
 
 #[test]

@@ -12,11 +12,12 @@ use crate::cluster::ring::transition;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change, LayoutCommit, MemberState};
 use crate::control::part::{Drain, Part};
+use crate::control::tests::fixtures::{new_invite, remove_node};
 use crate::control::{Command, State};
 use crate::kv::bucket::Definition;
 use crate::refusal::Refused;
 use ringfort_base::checksum;
-use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 
 mod properties;
@@ -31,20 +32,37 @@ fn gone(part: Part) -> Change {
 }
 
 fn join(state: &mut State) -> NodeId {
+    join_in_place_of(state, None)
+}
+
+/// Admits a node, with an invite that may name a node to replace.
+fn join_in_place_of(state: &mut State, old: Option<NodeId>) -> NodeId {
     let key = u8::try_from(state.next_node).unwrap();
-    change(
-        state,
-        Change::Invite {
-            hash: [key; 32],
-            made_ms: 0,
-            expires_ms: 100,
-            replaces: None,
-        },
-    )
-    .unwrap();
+    change(state, new_invite(key, old)).unwrap();
     match change(state, Change::Admit(Box::new(admission(key, key)))) {
         Ok(Applied::Admitted(node)) => node,
         other => panic!("{other:?}"),
+    }
+}
+
+fn commit(version: u64) -> Change {
+    Change::CommitPlan {
+        version,
+        accept_loss: BTreeSet::new(),
+    }
+}
+
+/// A node's report that it has adopted the layout and is synced in all lists.
+fn full_report(state: &State, node: NodeId) -> Change {
+    let synced = state
+        .layout
+        .assignments()
+        .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
+        .collect();
+    Change::Report {
+        node,
+        adopted: state.layout.version,
+        synced,
     }
 }
 
@@ -54,20 +72,8 @@ pub(in crate::control) fn finish(state: &mut State) {
         let before = state.clone();
         let nodes: Vec<NodeId> = state.members.keys().copied().collect();
         for node in nodes {
-            let lists = state
-                .layout
-                .assignments()
-                .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)));
-            let synced: Vec<(PartitionId, u64)> = lists.collect();
-            let adopted = state.layout.version;
-            let _removed: Result<_, _> = change(
-                state,
-                Change::Report {
-                    node,
-                    adopted,
-                    synced,
-                },
-            );
+            let report = full_report(state, node);
+            let _removed: Result<_, _> = change(state, report);
         }
         if *state == before {
             return;
@@ -101,6 +107,20 @@ fn owners(state: &State) -> BTreeSet<u64> {
         .flat_map(|(_, assignment)| assignment.lists())
         .flat_map(|list| &list.owners)
         .map(|node| node.0)
+        .collect()
+}
+
+/// The current owners of each partition.
+pub(in crate::control) fn owner_lists(state: &State) -> Vec<Vec<NodeId>> {
+    let assignments = state.layout.assignments();
+    assignments.map(|(_, it)| it.now.owners.clone()).collect()
+}
+
+fn replaced(lists: &[Vec<NodeId>], old: NodeId, new: NodeId) -> Vec<Vec<NodeId>> {
+    let substitute = |node: &NodeId| if *node == old { new } else { *node };
+    lists
+        .iter()
+        .map(|list| list.iter().map(substitute).collect())
         .collect()
 }
 
@@ -152,13 +172,7 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
         Err(Refused::LastNode(last))
     );
     assert_eq!(
-        change(
-            &mut state,
-            gone(Part::Remove {
-                node: last,
-                accept_loss: true
-            })
-        ),
+        change(&mut state, remove_node(last, true)),
         Err(Refused::LastNode(last))
     );
     let weight = Change::Alter {
@@ -181,10 +195,7 @@ fn an_operator_may_insist_on_two() {
     assert_eq!(owners(&state), [1].into());
     let live = [NodeId(1), NodeId(2)].into();
     assert_eq!(state.preview(&live).unwrap().moves.len(), 256);
-    let stale = Change::CommitPlan {
-        version: 9,
-        accept_loss: BTreeSet::new(),
-    };
+    let stale = commit(9);
     assert_eq!(
         change(&mut state, stale),
         Err(Refused::NoPlan {
@@ -192,14 +203,7 @@ fn an_operator_may_insist_on_two() {
             staged: Some(1)
         })
     );
-    change(
-        &mut state,
-        Change::CommitPlan {
-            version: 1,
-            accept_loss: BTreeSet::new(),
-        },
-    )
-    .unwrap();
+    change(&mut state, commit(1)).unwrap();
     finish(&mut state);
     assert_eq!(
         (owners(&state), states(&state)[1]),
@@ -217,14 +221,7 @@ fn with_manual_commits_everything_waits_for_the_operator() {
     join(&mut state);
     let version = state.staged.as_ref().as_ref().unwrap().version;
     assert_eq!(owners(&state), [1].into());
-    change(
-        &mut state,
-        Change::CommitPlan {
-            version,
-            accept_loss: BTreeSet::new(),
-        },
-    )
-    .unwrap();
+    change(&mut state, commit(version)).unwrap();
     finish(&mut state);
     assert_eq!(owners(&state), [1, 2, 3].into());
     change(&mut state, gone(Part::Leave { node: NodeId(2) })).unwrap();
@@ -242,7 +239,7 @@ fn a_removal_reports_its_loss_and_proceeds_only_if_that_is_accepted() {
     let mut state = begun();
     join(&mut state);
     let node = NodeId(1);
-    let remove = |accept_loss| gone(Part::Remove { node, accept_loss });
+    let remove = |accept_loss| remove_node(node, accept_loss);
     let before = state.clone();
     assert_eq!(
         change(&mut state, remove(false)),
@@ -271,13 +268,7 @@ fn who_died_in_the_middle_of_a_join_is_removed_and_the_join_ends() {
     let fourth = join(&mut state);
     assert!(!state.layout.is_at_rest());
     assert_eq!(
-        change(
-            &mut state,
-            gone(Part::Remove {
-                node: NodeId(2),
-                accept_loss: false
-            })
-        ),
+        change(&mut state, remove_node(NodeId(2), false)),
         Ok(Applied::Removed)
     );
     finish(&mut state);
@@ -314,14 +305,7 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
     }));
     let third = join(&mut state);
     for node in [old, new] {
-        change(
-            &mut state,
-            gone(Part::Remove {
-                node,
-                accept_loss: true,
-            }),
-        )
-        .unwrap();
+        change(&mut state, remove_node(node, true)).unwrap();
     }
     finish(&mut state);
     assert_eq!(
@@ -333,11 +317,7 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
 #[test]
 fn a_replacement_takes_the_same_places() {
     let mut state = grown();
-    let before: Vec<Vec<NodeId>> = state
-        .layout
-        .assignments()
-        .map(|(_, assignment)| assignment.now.owners.clone())
-        .collect();
+    let before = owner_lists(&state);
     // Or the newcomer would own some of it as soon as it is in, and be no replacement.
     let mut joined = state.clone();
     let old = NodeId(2);
@@ -350,76 +330,24 @@ fn a_replacement_takes_the_same_places() {
     assert_eq!(join(&mut state), new);
     change(&mut state, gone(Part::Replace { old, new })).unwrap();
     let version = state.staged.as_ref().as_ref().unwrap().version;
-    change(
-        &mut state,
-        Change::CommitPlan {
-            version,
-            accept_loss: BTreeSet::new(),
-        },
-    )
-    .unwrap();
+    change(&mut state, commit(version)).unwrap();
     finish(&mut state);
-    let put = |node: &NodeId| if *node == old { new } else { *node };
-    let after: Vec<Vec<NodeId>> = before
-        .iter()
-        .map(|list| list.iter().map(put).collect())
-        .collect();
-    assert!(
-        state
-            .layout
-            .assignments()
-            .zip(after)
-            .all(|((_, assignment), list)| assignment.now.owners == list)
-    );
+    assert_eq!(owner_lists(&state), replaced(&before, old, new));
     assert_eq!(states(&state)[1], (2, Removed));
-}
-
-/// A node that is let in with an invite for the place of another.
-fn join_in_place_of(state: &mut State, old: NodeId) -> NodeId {
-    let key = u8::try_from(state.next_node).unwrap();
-    change(
-        state,
-        Change::Invite {
-            hash: [key; 32],
-            made_ms: 0,
-            expires_ms: 100,
-            replaces: Some(old),
-        },
-    )
-    .unwrap();
-    match change(state, Change::Admit(Box::new(admission(key, key)))) {
-        Ok(Applied::Admitted(node)) => node,
-        other => panic!("{other:?}"),
-    }
 }
 
 #[test]
 fn who_is_invited_in_anothers_place_takes_it_and_no_other() {
     let mut state = grown();
-    let before: Vec<Vec<NodeId>> = state
-        .layout
-        .assignments()
-        .map(|(_, assignment)| assignment.now.owners.clone())
-        .collect();
+    let before = owner_lists(&state);
     let old = NodeId(2);
-    let new = join_in_place_of(&mut state, old);
+    let new = join_in_place_of(&mut state, Some(old));
     assert_eq!(
         (states(&state)[1].1, state.members[&new].replaces),
         (Leaving, None)
     );
     finish(&mut state);
-    let put = |node: &NodeId| if *node == old { new } else { *node };
-    let after: Vec<Vec<NodeId>> = before
-        .iter()
-        .map(|list| list.iter().map(put).collect())
-        .collect();
-    assert!(
-        state
-            .layout
-            .assignments()
-            .zip(after)
-            .all(|((_, assignment), list)| assignment.now.owners == list)
-    );
+    assert_eq!(owner_lists(&state), replaced(&before, old, new));
     assert_eq!(
         (states(&state)[1], states(&state)[3]),
         ((2, Removed), (new.0, Member))
@@ -430,24 +358,8 @@ fn who_is_invited_in_anothers_place_takes_it_and_no_other() {
 fn whose_place_was_given_up_before_another_came_leaves_it_to_the_others() {
     let mut state = grown();
     let old = NodeId(2);
-    change(
-        &mut state,
-        Change::Invite {
-            hash: [9; 32],
-            made_ms: 0,
-            expires_ms: 100,
-            replaces: Some(old),
-        },
-    )
-    .unwrap();
-    change(
-        &mut state,
-        gone(Part::Remove {
-            node: old,
-            accept_loss: false,
-        }),
-    )
-    .unwrap();
+    change(&mut state, new_invite(9, Some(old))).unwrap();
+    change(&mut state, remove_node(old, false)).unwrap();
     finish(&mut state);
     let Ok(Applied::Admitted(new)) = change(&mut state, Change::Admit(Box::new(admission(9, 9))))
     else {
@@ -455,12 +367,7 @@ fn whose_place_was_given_up_before_another_came_leaves_it_to_the_others() {
     };
     finish(&mut state);
     assert_eq!(owners(&state), [1, 3, new.0].into());
-    let unknown = Change::Invite {
-        hash: [8; 32],
-        made_ms: 0,
-        expires_ms: 100,
-        replaces: Some(old),
-    };
+    let unknown = new_invite(8, Some(old));
     std::assert_matches!(change(&mut state, unknown), Err(Refused::NotFound { .. }));
 }
 
@@ -469,23 +376,10 @@ fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
     let mut state = grown();
     let fourth = join(&mut state);
     // Far enough that the lists which reads ask cannot be changed any more.
-    let synced = state
-        .layout
-        .assignments()
-        .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
-        .collect();
-    let adopted = state.layout.version;
-    change(
-        &mut state,
-        Change::Report {
-            node: fourth,
-            adopted,
-            synced,
-        },
-    )
-    .unwrap();
+    let report = full_report(&state, fourth);
+    change(&mut state, report).unwrap();
     assert!(!state.layout.is_at_rest());
-    let new = join_in_place_of(&mut state, NodeId(1));
+    let new = join_in_place_of(&mut state, Some(NodeId(1)));
     finish(&mut state);
     assert_eq!(
         (owners(&state), state.members[&new].replaces),
@@ -498,37 +392,15 @@ fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
 fn the_second_of_two_concurrent_leaves_is_checked_again() {
     let mut state = grown();
     let seen = Some(state.partings);
-    let leave = |node: u64| Part::Leave { node: NodeId(node) };
-    change(
-        &mut state,
-        Change::Parting {
-            part: leave(2),
-            seen,
-        },
-    )
-    .unwrap();
-    assert_eq!(
-        change(
-            &mut state,
-            Change::Parting {
-                part: leave(3),
-                seen
-            }
-        ),
-        Err(Refused::Outrun)
-    );
+    let leave = |node, seen| Change::Parting {
+        part: Part::Leave { node: NodeId(node) },
+        seen,
+    };
+    change(&mut state, leave(2, seen)).unwrap();
+    assert_eq!(change(&mut state, leave(3, seen)), Err(Refused::Outrun));
     assert_eq!(states(&state)[2], (3, Member));
     let seen = Some(state.partings);
-    assert_eq!(
-        change(
-            &mut state,
-            Change::Parting {
-                part: leave(3),
-                seen
-            }
-        ),
-        Ok(Applied::Changed)
-    );
+    assert_eq!(change(&mut state, leave(3, seen)), Ok(Applied::Changed));
 }
 
 #[test]
@@ -634,11 +506,7 @@ fn the_lists_that_a_log_leads_to_are_the_same_for_ever() {
     }
     change(&mut state, gone(Part::Leave { node: NodeId(3) })).unwrap();
     finish(&mut state);
-    let lists: Vec<&Vec<NodeId>> = state
-        .layout
-        .assignments()
-        .map(|(_, assignment)| &assignment.now.owners)
-        .collect();
+    let lists = owner_lists(&state);
     let digest = checksum::sha256_u64(&[&postcard::to_vec(&lists).unwrap()]);
     assert_eq!(format!("{digest:016x}"), "c2db87c4b66b2204");
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::access::audit::{Attribution, Via};
+use crate::access::audit::Via;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::control::members::{
     Admission, Announcement, Change, INVITES_MAX, LayoutCommit, MemberState, REMOVED_NODES_MAX,
 };
-use crate::control::part::Part;
+use crate::control::tests::fixtures::{new_invite, ordered, remove_node};
 use crate::control::{ClusterIdentity, Command, State};
 use crate::refusal::Refused;
 use ringfort_base::id::{ClusterId, NodeId};
@@ -39,6 +39,13 @@ pub(crate) fn admission(secret: u8, key: u8) -> Admission {
         url: Some(format!("https://n{key}.example:7443")),
         release: "1.2.0".into(),
         at_ms: 50,
+    }
+}
+
+fn admission_at(secret: u8, key: u8, at_ms: u64) -> Admission {
+    Admission {
+        at_ms,
+        ..admission(secret, key)
     }
 }
 
@@ -95,13 +102,7 @@ fn an_invite_admits_one_node_and_repeats_its_id() {
     let after = state.clone();
     // The answer was lost, and by now the invite has expired.
     assert_eq!(
-        admit(
-            &mut state,
-            Admission {
-                at_ms: 1000,
-                ..admission(1, 5)
-            }
-        ),
+        admit(&mut state, admission_at(1, 5, 1000)),
         Ok(Applied::AdmittedBefore(NodeId(2)))
     );
     assert!(state == after);
@@ -138,26 +139,11 @@ fn every_refused_admission_gets_the_same_error() {
     let unknown = admit(&mut state, admission(9, 9));
     let used = admit(&mut state, admission(2, 9));
     let taken_back = admit(&mut state, admission(3, 9));
-    let expired = admit(
-        &mut state,
-        Admission {
-            at_ms: 100,
-            ..admission(1, 9)
-        },
-    );
+    let expired = admit(&mut state, admission_at(1, 9, 100));
     for refused in [unknown, used, taken_back, expired] {
         assert_eq!(refused, Err(Refused::NotInvited));
     }
-    assert!(
-        admit(
-            &mut state,
-            Admission {
-                at_ms: 99,
-                ..admission(1, 9)
-            }
-        )
-        .is_ok()
-    );
+    assert!(admit(&mut state, admission_at(1, 9, 99)).is_ok());
 }
 
 #[test]
@@ -217,61 +203,24 @@ fn who_was_let_in_and_did_not_come_may_knock_again_from_elsewhere_and_no_copy_of
 fn an_announcement_is_validated() {
     let mut state = begun();
     invite(&mut state, 1, 0).unwrap();
-    let bad = [
-        Admission {
-            name: "<img>".into(),
-            ..admission(1, 1)
-        },
-        Admission {
-            name: "node-1".into(),
-            ..admission(1, 1)
-        },
-        Admission {
-            name: "7".into(),
-            ..admission(1, 1)
-        },
-        Admission {
-            zone: String::new(),
-            ..admission(1, 1)
-        },
-        Admission {
-            weight: u32::MAX,
-            ..admission(1, 1)
-        },
-        Admission {
-            addresses: vec!["10.0.0.1".into()],
-            ..admission(1, 1)
-        },
-        Admission {
-            addresses: vec![":7400".into()],
-            ..admission(1, 1)
-        },
-        Admission {
-            addresses: vec!["10.0.0.1:0".into()],
-            ..admission(1, 1)
-        },
-        Admission {
-            addresses: vec!["a\n:1".into()],
-            ..admission(1, 1)
-        },
-        Admission {
-            addresses: vec!["a:1".into(); 9],
-            ..admission(1, 1)
-        },
-        Admission {
-            url: Some("javascript:alert(1)".into()),
-            ..admission(1, 1)
-        },
-        Admission {
-            url: Some("https://\"><x".into()),
-            ..admission(1, 1)
-        },
-        Admission {
-            release: "0 1".into(),
-            ..admission(1, 1)
-        },
+    let mistakes: [fn(&mut Admission); 13] = [
+        |it| it.name = "<img>".into(),
+        |it| it.name = "node-1".into(),
+        |it| it.name = "7".into(),
+        |it| it.zone = String::new(),
+        |it| it.weight = u32::MAX,
+        |it| it.addresses = vec!["10.0.0.1".into()],
+        |it| it.addresses = vec![":7400".into()],
+        |it| it.addresses = vec!["10.0.0.1:0".into()],
+        |it| it.addresses = vec!["a\n:1".into()],
+        |it| it.addresses = vec!["a:1".into(); 9],
+        |it| it.url = Some("javascript:alert(1)".into()),
+        |it| it.url = Some("https://\"><x".into()),
+        |it| it.release = "0 1".into(),
     ];
-    for bad in bad {
+    for mistake in mistakes {
+        let mut bad = admission(1, 1);
+        mistake(&mut bad);
         assert!(admit(&mut state, bad.clone()).is_err(), "{bad:?}");
     }
     let good = Admission {
@@ -344,29 +293,11 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
         };
         assert!(given.insert(node));
         assert_eq!(
-            change(
-                &mut state,
-                Change::Parting {
-                    part: Part::Remove {
-                        node,
-                        accept_loss: false
-                    },
-                    seen: None
-                }
-            ),
+            change(&mut state, remove_node(node, false)),
             Ok(Applied::Removed)
         );
         assert_eq!(
-            change(
-                &mut state,
-                Change::Parting {
-                    part: Part::Remove {
-                        node,
-                        accept_loss: false
-                    },
-                    seen: None
-                }
-            ),
+            change(&mut state, remove_node(node, false)),
             Ok(Applied::Unchanged)
         );
         assert_eq!(
@@ -385,28 +316,11 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
 #[test]
 fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
     let mut state = begun();
-    let by = || Attribution {
-        name: "ann".into(),
-        via: Via::Local,
-        from: None,
-        at_ms: 5,
-    };
     let mut order = |change: Change| {
-        let command = Command::Cluster(change);
-        state
-            .apply(Command::Ordered {
-                by: by(),
-                what: command.describe(),
-                command: Box::new(command),
-            })
-            .unwrap()
+        let command = ordered(Via::Local, Command::Cluster(change));
+        state.apply(command).unwrap()
     };
-    order(Change::Invite {
-        hash: [1; 32],
-        made_ms: 0,
-        expires_ms: 100,
-        replaces: None,
-    });
+    order(new_invite(1, None));
     order(Change::Admit(Box::new(admission(1, 4))));
     order(Change::Admit(Box::new(admission(1, 4))));
     order(Change::SetLayoutCommit(LayoutCommit::Manual));

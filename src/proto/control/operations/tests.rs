@@ -3,6 +3,7 @@ use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution};
 use crate::control::Command;
 use crate::control::members::Change;
+use crate::control::tests::fixtures::at_level;
 use crate::level::Level;
 use crate::release_file::{Preview, ReleaseFile};
 use ringfort_base::codec;
@@ -16,12 +17,7 @@ const INVITE: Invite = Invite {
 };
 
 fn apply(state: &mut State, command: Command, record: AuditRecord, at_ms: u64) {
-    let by = Attribution {
-        name: "ops".to_owned(),
-        via: Via::Local,
-        from: None,
-        at_ms,
-    };
+    let by = Attribution::local("ops", at_ms);
     let command = command.with_audit(by, String::new(), record);
     state.apply(command).unwrap();
 }
@@ -34,8 +30,7 @@ fn restart(state: &mut State, node: u64, at_ms: u64) -> bool {
 
 /// A state with an invite, a checked release and a restart.
 fn with_operations(level: Level) -> State {
-    let mut state = State::default();
-    state.sections.format = level.format();
+    let mut state = at_level(level);
 
     let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
     let invite = Command::Cluster(Change::Invite {

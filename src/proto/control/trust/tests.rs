@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::change_log::sink::{Definition, SinkCommand};
+use crate::control::Command;
 use crate::control::members::MemberState;
-use crate::control::{ClusterIdentity, Command};
+use crate::control::tests::fixtures::{assert_stored_end, begun_at};
 use crate::level::Level;
 use crate::secret::Secret;
-use ringfort_base::id::ClusterId;
 
 /// A node, its key, and the key that has signed.
 struct Signed(u64, [u8; 1], u8);
@@ -29,18 +29,7 @@ fn pin(node: u8) -> Command {
 }
 
 fn three(pinned: u8) -> State {
-    let mut state = State::default();
-    state
-        .apply(Command::Begin(ClusterIdentity {
-            cluster: ClusterId(1),
-            node: NodeId(1),
-            at_ms: 0,
-            context_secret: [0; 32],
-        }))
-        .unwrap();
-    state
-        .apply(Command::RaiseLevel(Level::OLDEST.format().unwrap()))
-        .unwrap();
+    let mut state = begun_at(Level::OLDEST);
     let member = state.members[&NodeId(1)].clone();
     state
         .members
@@ -221,9 +210,8 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
         .sections
         .sink_authorizations
         .insert("s".to_owned(), secret);
-    let bytes = postcard::to_vec(&state).unwrap();
-    assert!(codec::hex(&bytes).ends_with(&format!(
-        "11050101730161122f030101010201020301030101{sha}000102"
-    )));
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+    assert_stored_end(
+        &state,
+        &format!("11050101730161122f030101010201020301030101{sha}000102"),
+    );
 }

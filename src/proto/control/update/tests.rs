@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditAction;
-use crate::access::audit::{Attribution, Via};
 use crate::applied::Applied;
-use crate::control::members::tests::{admission, begun};
+use crate::control::members::tests::begun;
 use crate::control::members::{Announcement, Change};
+use crate::control::tests::fixtures::{admit_two_nodes, begun_at};
 use crate::control::update::{Action, CRASH_LOOP, Local, Progress, Stage, Update, UpdateCommand};
 use crate::control::{Command, State};
 use crate::level::Level;
@@ -53,22 +54,8 @@ fn offer(release: &str) -> UpdateCommand {
 
 impl Site {
     fn of_three() -> Self {
-        let mut state = begun();
-        state.sections.format = Level::OLDEST.format();
-        for (secret, key) in [(1, 2), (2, 3)] {
-            let invite = Change::Invite {
-                hash: [secret; 32],
-                made_ms: 1,
-                expires_ms: 100,
-                replaces: None,
-            };
-            state.apply(Command::Cluster(invite)).unwrap();
-            state
-                .apply(Command::Cluster(Change::Admit(Box::new(admission(
-                    secret, key,
-                )))))
-                .unwrap();
-        }
+        let mut state = begun_at(Level::OLDEST);
+        admit_two_nodes(&mut state);
         let machine = Machine {
             running: "1.2.0".to_owned(),
             has: vec!["1.2.0".to_owned()],
@@ -371,12 +358,7 @@ fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
         file: FILE,
     };
     let order = |state: &mut State, action, command: Command| {
-        let by = Attribution {
-            name: "admin".into(),
-            via: Via::Local,
-            from: None,
-            at_ms: 7,
-        };
+        let by = Attribution::local("admin", 7);
         state
             .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action)))
             .unwrap();

@@ -41,31 +41,27 @@ fn set(voters: &[u64]) -> Option<Change> {
     Some(Change::SetVoters(ids(voters)))
 }
 
+/// The next change of node 1 as the leader, while no member is down.
+fn all_up(members: &BTreeMap<NodeId, Candidate>, present: &Present) -> Option<Change> {
+    next_change(members, &down(&[]), present, NodeId(1))
+}
+
 const FOUR: [(u64, &str); 4] = [(1, "a"), (2, "a"), (3, "b"), (4, "c")];
 
 #[test]
 fn a_second_member_learns_and_with_the_third_all_vote_at_once() {
     let two = members(&FOUR[..2]);
     let add = |node| Some(Change::AddLearner(NodeId(node)));
-    assert_eq!(
-        next_change(&two, &down(&[]), &present(&[1], &[]), NodeId(1)),
-        add(2)
-    );
-    assert_eq!(
-        next_change(&two, &down(&[]), &present(&[1], &[2]), NodeId(1)),
-        None
-    );
+    assert_eq!(all_up(&two, &present(&[1], &[])), add(2));
+    assert_eq!(all_up(&two, &present(&[1], &[2])), None);
     let three = members(&FOUR[..3]);
-    assert_eq!(
-        next_change(&three, &down(&[]), &present(&[1], &[2]), NodeId(1)),
-        add(3)
-    );
+    assert_eq!(all_up(&three, &present(&[1], &[2])), add(3));
     let behind = Present {
         caught_up: ids(&[2]),
         ..present(&[1], &[2, 3])
     };
     assert_eq!(
-        next_change(&three, &down(&[]), &behind, NodeId(1)),
+        all_up(&three, &behind),
         None,
         "3 has not caught up, and two survive nothing"
     );
@@ -73,28 +69,16 @@ fn a_second_member_learns_and_with_the_third_all_vote_at_once() {
         next_change(&three, &down(&[(3, 1)]), &present(&[1], &[2, 3]), NodeId(1)),
         None
     );
-    assert_eq!(
-        next_change(&three, &down(&[]), &present(&[1], &[2, 3]), NodeId(1)),
-        set(&[1, 2, 3])
-    );
+    assert_eq!(all_up(&three, &present(&[1], &[2, 3])), set(&[1, 2, 3]));
 }
 
 #[test]
 fn voters_are_in_different_zones_where_that_can_be_had_and_stay_where_they_are() {
     let four = members(&FOUR);
-    assert_eq!(
-        next_change(&four, &down(&[]), &present(&[1], &[2, 3, 4]), NodeId(1)),
-        set(&[1, 3, 4])
-    );
-    assert_eq!(
-        next_change(&four, &down(&[]), &present(&[1, 2, 3], &[4]), NodeId(1)),
-        None
-    );
+    assert_eq!(all_up(&four, &present(&[1], &[2, 3, 4])), set(&[1, 3, 4]));
+    assert_eq!(all_up(&four, &present(&[1, 2, 3], &[4])), None);
     let one_zone = members(&[(1, "a"), (2, "a"), (3, "a")]);
-    assert_eq!(
-        next_change(&one_zone, &down(&[]), &present(&[1], &[2, 3]), NodeId(1)),
-        set(&[1, 2, 3])
-    );
+    assert_eq!(all_up(&one_zone, &present(&[1], &[2, 3])), set(&[1, 2, 3]));
 }
 
 #[test]
@@ -121,20 +105,11 @@ fn a_voter_is_replaced_when_it_is_down_for_long_or_goes() {
     );
     let mut leaving = four.clone();
     leaving.get_mut(&NodeId(2)).unwrap().leaving = true;
-    assert_eq!(
-        next_change(&leaving, &down(&[]), &three, NodeId(1)),
-        set(&[1, 3, 4])
-    );
+    assert_eq!(all_up(&leaving, &three), set(&[1, 3, 4]));
     let removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
-    assert_eq!(
-        next_change(&removed, &down(&[]), &three, NodeId(1)),
-        set(&[1, 3, 4])
-    );
+    assert_eq!(all_up(&removed, &three), set(&[1, 3, 4]));
     let remove = Some(Change::Remove(NodeId(2)));
-    assert_eq!(
-        next_change(&removed, &down(&[]), &present(&[1, 3, 4], &[2]), NodeId(1)),
-        remove
-    );
+    assert_eq!(all_up(&removed, &present(&[1, 3, 4], &[2])), remove);
 }
 
 #[test]

@@ -89,10 +89,7 @@ impl World {
         let change = match kind % 32 {
             0..4 => return self.join(a, b, c),
             4 => gone(Part::Leave { node }),
-            5 => gone(Part::Remove {
-                node,
-                accept_loss: b < 64,
-            }),
+            5 => remove_node(node, b < 64),
             6 => gone(Part::Replace {
                 old: node,
                 new: other,
@@ -218,10 +215,7 @@ impl World {
                 .collect();
             let removed: Vec<NodeId> = removed.into_iter().map(|(node, _)| *node).collect();
             for node in removed {
-                self.apply(Command::Cluster(gone(Part::Remove {
-                    node,
-                    accept_loss: true,
-                })));
+                self.apply(Command::Cluster(remove_node(node, true)));
             }
             finish(&mut self.state);
             self.twin = self.state.clone();

@@ -1,0 +1,111 @@
+//! States, commands and checks that the tests of many parts of the control state share.
+
+use crate::access::audit::{Attribution, Via};
+use crate::access::scope::Scope;
+use crate::control::members::Change;
+use crate::control::members::tests::{admission, begun};
+use crate::control::part::Part;
+use crate::control::{Command, State, Token, User};
+use crate::kv::bucket::{Definition, Kind};
+use crate::level::Level;
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
+
+/// An empty state, without a cluster.
+pub(crate) fn at_level(level: Level) -> State {
+    let mut state = State::default();
+    state.sections.format = level.format();
+    state
+}
+
+/// A cluster of one node.
+pub(crate) fn begun_at(level: Level) -> State {
+    let mut state = begun();
+    state.sections.format = level.format();
+    state
+}
+
+pub(crate) fn admit_two_nodes(state: &mut State) {
+    for (secret, key) in [(1, 2), (2, 3)] {
+        let admit = Change::Admit(Box::new(admission(secret, key)));
+        for change in [new_invite(secret, None), admit] {
+            state.apply(Command::Cluster(change)).unwrap();
+        }
+    }
+}
+
+pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> Change {
+    Change::Invite {
+        hash: [secret; 32],
+        made_ms: 0,
+        expires_ms: 100,
+        replaces,
+    }
+}
+
+pub(crate) fn remove_node(node: NodeId, accept_loss: bool) -> Change {
+    let part = Part::Remove { node, accept_loss };
+    Change::Parting { part, seen: None }
+}
+
+pub(crate) fn of_kind(kind: Kind) -> Definition {
+    Definition {
+        kind,
+        ..Definition::default()
+    }
+}
+
+pub(crate) fn put_bucket(name: &str, definition: Definition) -> Command {
+    let name = name.to_owned();
+    Command::PutBucket { name, definition }
+}
+
+pub(crate) fn remove_bucket(name: &str) -> Command {
+    let name = name.to_owned();
+    Command::RemoveBucket { name }
+}
+
+pub(crate) fn create_bucket(state: &mut State, name: &str, kind: Kind) {
+    state.apply(put_bucket(name, of_kind(kind))).unwrap();
+}
+
+pub(crate) fn data_token() -> Token {
+    Token {
+        name: "t".into(),
+        hash: [7; 32],
+        rights: vec![Scope::Data].into(),
+        made_ms: 1,
+        expires_ms: None,
+    }
+}
+
+pub(crate) fn user(scopes: &[Scope], password_hash: &str) -> User {
+    User {
+        password_hash: password_hash.to_owned(),
+        scopes: scopes.to_vec(),
+        made_ms: 1,
+    }
+}
+
+pub(crate) fn ordered(via: Via, command: Command) -> Command {
+    let by = Attribution {
+        name: "ann".into(),
+        via,
+        from: None,
+        at_ms: 5,
+    };
+    Command::Ordered {
+        by,
+        what: command.describe(),
+        command: Box::new(command),
+    }
+}
+
+/// Checks how the stored form of a state ends, and that it decodes to the same state.
+#[track_caller]
+pub(crate) fn assert_stored_end(state: &State, golden_hex: &str) {
+    let bytes = postcard::to_vec(state).unwrap();
+    let hex = codec::hex(&bytes);
+    assert!(hex.ends_with(golden_hex), "{hex}");
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), *state);
+}
