@@ -5,6 +5,8 @@ pub mod backup;
 pub mod bucket;
 pub mod causal;
 pub mod embed;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub mod forward;
 pub mod index;
 pub mod key;

@@ -367,15 +367,10 @@ impl Ledger {
 mod tests {
     use super::*;
     use crate::change_log::change::{Cause, Change};
-    use crate::kv::causal::Actor;
+    use crate::kv::fixtures::{actor, dot};
     use crate::kv::object::{Content, Sibling, Stamp};
     use ringfort_base::codec;
-    use ringfort_base::id::{BucketId, Incarnation, NodeId, OpId, PartitionId};
-
-    const ACTOR: Actor = Actor {
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-    };
+    use ringfort_base::id::{BucketId, OpId, PartitionId};
 
     #[test]
     fn an_entry_stays_until_saved_outcomes_show_that_no_sink_needs_it() {
@@ -383,7 +378,7 @@ mod tests {
         let mut sinks = Sinks::default();
         let [old, new, later] = [1, 2, 3].map(SinkId);
         let segment = Segment::at(BucketId(1), PartitionId(0), 0);
-        let number = Addressees::UpTo(new).number(ACTOR, 1);
+        let number = Addressees::UpTo(new).number(actor(1), 1);
         let id = EntryId { segment, number };
         let held = Tally::from_iter([number]);
         let is_done_after_a_save = |ledger: &mut Ledger, sinks: &Sinks| {
@@ -420,10 +415,7 @@ mod tests {
     #[test]
     fn a_resent_entry_that_is_rejected_stays_parked_until_a_person_decides() {
         let sink = SinkId(1);
-        let dot = Dot {
-            actor: ACTOR,
-            counter: 5,
-        };
+        let dot = dot(1, 5);
         let held = Tally::from_iter([dot]);
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Delivered);
@@ -447,10 +439,7 @@ mod tests {
     #[test]
     fn stored_forms_keep_their_bytes() {
         let sink = SinkId(1);
-        let dot = Dot {
-            actor: ACTOR,
-            counter: 5,
-        };
+        let dot = dot(1, 5);
         let mut progress = Progress::default();
         progress.record(sink, dot, Outcome::Parked);
         progress.record_reason(sink, dot, "no");

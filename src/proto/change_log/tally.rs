@@ -12,6 +12,23 @@ struct Range {
     last: u64,
 }
 
+impl Range {
+    fn only(Dot { actor, counter }: Dot) -> Self {
+        Self {
+            actor,
+            first: counter,
+            last: counter,
+        }
+    }
+
+    fn first_number(self) -> Dot {
+        Dot {
+            actor: self.actor,
+            counter: self.first,
+        }
+    }
+}
+
 /// The ranges are sorted, and no two ranges of one writer touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally(Vec<Range>);
@@ -45,11 +62,7 @@ impl Tally {
     }
 
     pub fn add(&mut self, number: Dot) {
-        self.add_range(Range {
-            actor: number.actor,
-            first: number.counter,
-            last: number.counter,
-        });
+        self.add_range(Range::only(number));
     }
 
     fn add_range(&mut self, new: Range) {
@@ -74,11 +87,7 @@ impl Tally {
     }
 
     pub fn remove(&mut self, number: Dot) {
-        self.remove_range(Range {
-            actor: number.actor,
-            first: number.counter,
-            last: number.counter,
-        });
+        self.remove_range(Range::only(number));
     }
 
     fn remove_range(&mut self, removed: Range) {
@@ -127,22 +136,14 @@ impl Tally {
             self.0
                 .iter()
                 .copied()
-                .filter(|range| {
-                    keeps(Dot {
-                        actor: range.actor,
-                        counter: range.first,
-                    })
-                })
+                .filter(|range| keeps(range.first_number()))
                 .collect(),
         )
     }
 
     /// The first number of each range.
     pub fn firsts(&self) -> impl Iterator<Item = Dot> {
-        self.0.iter().map(|range| Dot {
-            actor: range.actor,
-            counter: range.first,
-        })
+        self.0.iter().map(|range| range.first_number())
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Dot> {
@@ -166,19 +167,13 @@ impl FromIterator<Dot> for Tally {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Actor, Dot, Tally};
+    use super::Tally;
+    use crate::kv::fixtures;
     use ringfort_base::checksum;
-    use ringfort_base::id::{Incarnation, NodeId};
 
     #[test]
     fn it_is_a_set_whatever_the_order_of_additions_and_merges() {
-        let dot = |number: u64| Dot {
-            actor: Actor {
-                node: NodeId(number % 2),
-                incarnation: Incarnation(1),
-            },
-            counter: number / 2,
-        };
+        let dot = |number: u64| fixtures::dot(number % 2, number / 2);
         for seed in 0..100_u8 {
             let mut halves = [Tally::default(), Tally::default()];
             let mut set = BTreeSet::new();

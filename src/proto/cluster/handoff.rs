@@ -375,61 +375,53 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
+    fn request_objects(from: NodeId, request_id: u64, after: Option<u8>) -> Effect<u8> {
+        Effect::RequestObjects {
+            from,
+            request_id,
+            after,
+        }
+    }
+
+    fn request_digests(from: NodeId, request_id: u64, after: Option<u8>) -> Effect<u8> {
+        Effect::RequestDigests {
+            from,
+            request_id,
+            after,
+        }
+    }
+
+    fn request_differing(from: NodeId, request_id: u64, keys: Vec<u8>) -> Effect<u8> {
+        Effect::RequestDiffering {
+            from,
+            request_id,
+            keys,
+        }
+    }
+
     #[test]
     fn the_first_source_gives_everything_and_the_second_what_differs() {
         let mut pull = Pull::<u8>::new(ME, vec![A, B], LocalCopy::Nothing);
         pull.start_next_source(0);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: A,
-                request_id: 1,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(A, 1, None)));
         pull.objects(1, 2, Some(7), true, 1);
         assert_eq!(pull.poll_effect(), None, "not before what came is stored");
         pull.stored(1, 2);
         pull.stored(1, 3);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: A,
-                request_id: 2,
-                after: Some(7)
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
         pull.objects(2, 0, None, false, 4);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
         pull.start_next_source(5);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: B,
-                request_id: 3,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
         pull.digests(3, vec![3, 5], Some(6), true, 6);
         assert_eq!(
             pull.poll_effect(),
-            Some(Effect::RequestDiffering {
-                from: B,
-                request_id: 4,
-                keys: vec![3, 5]
-            })
+            Some(request_differing(B, 4, vec![3, 5]))
         );
         pull.objects(4, 2, None, false, 7);
         pull.stored(4, 8);
         pull.stored(4, 9);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: B,
-                request_id: 5,
-                after: Some(6)
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(B, 5, Some(6))));
         pull.digests(5, vec![], None, false, 10);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
         assert_eq!(pull.merged().iter().collect::<Vec<_>>(), [&A, &B]);
@@ -441,28 +433,14 @@ mod tests {
         pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 1);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: B,
-                request_id: 3,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.handle_timeout(1 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None);
         assert_eq!(pull.poll_timeout(), 1 + PAGE_TIMEOUT_MS + RETRY_MS);
         pull.objects(3, 1, Some(1), false, 2 + PAGE_TIMEOUT_MS);
         assert_eq!(pull.poll_effect(), None, "it was given up");
         pull.handle_timeout(1 + PAGE_TIMEOUT_MS + RETRY_MS);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: A,
-                request_id: 5,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(A, 5, None)));
     }
 
     #[test]
@@ -472,23 +450,9 @@ mod tests {
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(1), true, 1);
         pull.refused(1, 2);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: B,
-                request_id: 3,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
         pull.digests(3, vec![2], None, false, 3);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDiffering {
-                from: B,
-                request_id: 4,
-                keys: vec![2]
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_differing(B, 4, vec![2])));
         pull.objects(4, 1, None, false, 3);
         pull.stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");
@@ -504,14 +468,7 @@ mod tests {
         pull.objects(1, 2, Some(7), true, 1);
         let mut next = Pull::<u8>::new(ME, vec![A, B], pull.local_copy());
         next.start_next_source(2);
-        assert_eq!(
-            next.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: A,
-                request_id: 1,
-                after: None
-            })
-        );
+        assert_eq!(next.poll_effect(), Some(request_digests(A, 1, None)));
         assert!(next.merged().is_empty(), "nothing of it counts");
     }
 
@@ -521,25 +478,11 @@ mod tests {
         pull.start_next_source(0);
         let _asked = pull.poll_effect();
         pull.refused(1, 0);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: B,
-                request_id: 3,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.objects(3, 0, None, false, 0);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
         pull.start_next_source(0);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: A,
-                request_id: 4,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(A, 4, None)));
         for round in 0..3 {
             let now_ms = round * RETRY_MS;
             pull.refused(4 + 2 * round, now_ms);
@@ -552,11 +495,7 @@ mod tests {
             let request_id = 6 + 2 * round;
             assert_eq!(
                 pull.poll_effect(),
-                Some(Effect::RequestDigests {
-                    from: A,
-                    request_id,
-                    after: None
-                })
+                Some(request_digests(A, request_id, None))
             );
         }
     }
@@ -568,14 +507,7 @@ mod tests {
         let _asked = pull.poll_effect();
         pull.objects(1, 1, Some(7), true, 0);
         pull.stored(1, 0);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestObjects {
-                from: A,
-                request_id: 2,
-                after: Some(7)
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
         pull.objects(2, 2, Some(9), true, 0);
         pull.stored(2, 0);
         pull.refused(2, 0);
@@ -583,34 +515,16 @@ mod tests {
         let asked = pull.poll_effect();
         assert_eq!(
             asked,
-            Some(Effect::RequestDigests {
-                from: A,
-                request_id: 4,
-                after: Some(7)
-            }),
+            Some(request_digests(A, 4, Some(7))),
             "of the second page one is not"
         );
         pull.digests(4, vec![8], Some(9), true, RETRY_MS);
         let _asked = pull.poll_effect();
         pull.refused(5, RETRY_MS);
         pull.handle_timeout(2 * RETRY_MS);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: A,
-                request_id: 7,
-                after: Some(7)
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(A, 7, Some(7))));
         pull.digests(7, vec![], Some(9), true, 2 * RETRY_MS);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: A,
-                request_id: 8,
-                after: Some(9)
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(A, 8, Some(9))));
         pull.digests(8, vec![], None, false, 2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
     }
@@ -619,13 +533,6 @@ mod tests {
     fn a_node_that_holds_the_partition_asks_for_differences_only() {
         let mut pull = Pull::<u8>::new(A, vec![A, B], LocalCopy::All);
         pull.start_next_source(0);
-        assert_eq!(
-            pull.poll_effect(),
-            Some(Effect::RequestDigests {
-                from: B,
-                request_id: 1,
-                after: None
-            })
-        );
+        assert_eq!(pull.poll_effect(), Some(request_digests(B, 1, None)));
     }
 }

@@ -388,11 +388,11 @@ mod tests {
         may_have_a_proposer, may_purge,
     };
     use crate::cluster::clock::Time;
-    use crate::kv::causal::{Actor, Dot};
+    use crate::kv::fixtures::{dot, memory};
     use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
     use crate::kv::strong::cell::{self, Ballot};
     use ringfort_base::codec::Blob;
-    use ringfort_base::id::{Incarnation, NodeId, OpId};
+    use ringfort_base::id::{NodeId, OpId};
 
     const B: NodeId = NodeId(2);
     const C: NodeId = NodeId(3);
@@ -542,13 +542,7 @@ mod tests {
 
     #[test]
     fn an_object_is_a_tombstone_when_nothing_in_it_lives_or_is_promised() {
-        let dot = Dot {
-            actor: Actor {
-                node: B,
-                incarnation: Incarnation(1),
-            },
-            counter: 1,
-        };
+        let dot = dot(B.0, 1);
         let sibling = |content, expires_ms| Sibling {
             dot,
             stamp: Stamp(1),
@@ -572,10 +566,7 @@ mod tests {
             ops,
             ..Object::default()
         };
-        let memory = Memory {
-            now_ms: 100,
-            has_just_started: false,
-        };
+        let memory = memory(100);
         let wall = 10 * EXPIRED_MARGIN_MS;
         let time = Time::right(wall);
         let check = |object: &Object, expected| {

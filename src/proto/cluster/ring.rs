@@ -3,6 +3,8 @@
 //! [`crate::kv::partition`] maps a key to its partition.
 
 pub mod claim;
+#[cfg(test)]
+pub(crate) mod fixtures;
 pub mod health;
 pub mod layout;
 pub mod numbers;

@@ -177,6 +177,10 @@ mod tests {
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
+    const PERHAPS_DONE: Effect = Effect::GiveUp { perhaps_done: true };
+    const NOT_DONE: Effect = Effect::GiveUp {
+        perhaps_done: false,
+    };
 
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
@@ -195,10 +199,7 @@ mod tests {
             "the result of A may still come"
         );
         forward.handle_timeout(1000);
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp { perhaps_done: true })
-        );
+        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
         assert_eq!(forward.poll_timeout(), None);
     }
 
@@ -219,10 +220,7 @@ mod tests {
         assert_eq!(at_work.poll_timeout(), Some(5200));
         let mut silent = late();
         silent.handle_timeout(2000);
-        assert_eq!(
-            silent.poll_effect(),
-            Some(Effect::GiveUp { perhaps_done: true })
-        );
+        assert_eq!(silent.poll_effect(), Some(PERHAPS_DONE));
     }
 
     #[test]
@@ -230,19 +228,9 @@ mod tests {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::NotDone, 1);
         forward.handle(B, Input::NotDone, 2);
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp {
-                perhaps_done: false
-            })
-        );
+        assert_eq!(forward.poll_effect(), Some(NOT_DONE));
         let mut nobody = Forward::new(vec![], 0, 1000);
-        assert_eq!(
-            nobody.poll_effect(),
-            Some(Effect::GiveUp {
-                perhaps_done: false
-            })
-        );
+        assert_eq!(nobody.poll_effect(), Some(NOT_DONE));
     }
 
     #[test]
@@ -250,18 +238,10 @@ mod tests {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         forward.handle(A, Input::Silent, 1);
         forward.handle(B, Input::Failed, 2);
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp { perhaps_done: true })
-        );
+        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
         let mut first = Forward::new(vec![A, B], 0, 1000);
         first.handle(A, Input::Failed, 1);
-        assert_eq!(
-            first.poll_effect(),
-            Some(Effect::GiveUp {
-                perhaps_done: false
-            })
-        );
+        assert_eq!(first.poll_effect(), Some(NOT_DONE));
     }
 
     #[test]
@@ -270,10 +250,7 @@ mod tests {
         forward.handle(A, Input::Received, 1);
         forward.handle(A, Input::NotDone, 2);
         forward.handle(B, Input::NotDone, 3);
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp { perhaps_done: true })
-        );
+        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
     }
 
     #[test]
@@ -284,12 +261,7 @@ mod tests {
             forward.handle(owner, Input::Received, 1);
             forward.handle(owner, Input::Undone, 2);
         }
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp {
-                perhaps_done: false
-            })
-        );
+        assert_eq!(forward.poll_effect(), Some(NOT_DONE));
     }
 
     #[test]
@@ -303,9 +275,6 @@ mod tests {
         forward.handle(B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);
-        assert_eq!(
-            forward.poll_effect(),
-            Some(Effect::GiveUp { perhaps_done: true })
-        );
+        assert_eq!(forward.poll_effect(), Some(PERHAPS_DONE));
     }
 }

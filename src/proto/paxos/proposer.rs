@@ -593,11 +593,11 @@ fn pseudo_random(ballot: Ballot, nth: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::causal::{Actor, Context};
+    use crate::kv::causal::Context;
+    use crate::kv::fixtures::{dot, memory, rule};
     use crate::kv::object::apply::Refusal;
-    use crate::kv::object::{Action, Condition, Memory, SeenOp};
-    use crate::kv::quorum::Quorum;
-    use ringfort_base::id::{Incarnation, OpId};
+    use crate::kv::object::{Action, Condition, SeenOp};
+    use ringfort_base::id::OpId;
     use ringfort_base::limits::KEYED_OP_TTL;
     use ringfort_base::time;
 
@@ -630,29 +630,17 @@ mod tests {
         held: &Arc<Object>,
         vote: Input,
     ) -> Arc<Object> {
-        let quorum = Quorum {
-            owners: vec![OWNER],
-            need: 1,
-        };
+        let quorum = rule([OWNER.0], 1);
         let start = Start {
             rules: Rules {
                 writes: vec![quorum.clone()],
                 reads: quorum,
             },
-            dot: Dot {
-                actor: Actor {
-                    node: NodeId(node),
-                    incarnation: Incarnation(1),
-                },
-                counter: now_ms,
-            },
+            dot: dot(node, now_ms),
             wall_ms: now_ms,
             above: None,
             keeping: OpRetention {
-                memory: Memory {
-                    now_ms,
-                    has_just_started: false,
-                },
+                memory: memory(now_ms),
                 proposal_ms: 60_000,
                 name_ms: 0,
             },

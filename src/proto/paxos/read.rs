@@ -116,8 +116,8 @@ impl FastRead {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kv::fixtures::rule;
     use crate::kv::object::Stamp;
-    use crate::kv::quorum::Quorum;
     use crate::kv::strong::cell::Cell;
 
     fn cell(stamp: u64) -> Option<Arc<Object>> {
@@ -142,10 +142,7 @@ mod tests {
             (5, Verdict::Chosen(cell(5))),
             (6, Verdict::Doubt),
         ] {
-            let quorum = Quorum {
-                owners: [1, 2, 3].map(NodeId).into(),
-                need: 2,
-            };
+            let quorum = rule(1..=3, 2);
             let rules = Rules {
                 writes: vec![quorum.clone()],
                 reads: quorum,

@@ -70,8 +70,9 @@ impl StrongRequest {
 mod tests {
     use super::*;
     use crate::kv::causal::{Actor, Dot};
+    use crate::kv::fixtures::memory;
     use crate::kv::key::{IndexKey, Key};
-    use crate::kv::object::{Action, Condition, Memory};
+    use crate::kv::object::{Action, Condition};
     use crate::kv::strong::cell::Cell;
     use crate::paxos::operation::{OpRetention, Operation, ProposalContext, Request};
     use crate::sink_id::SinkId;
@@ -81,10 +82,7 @@ mod tests {
     #[test]
     fn an_outbox_keeps_its_bytes_and_shows_no_value() {
         let keeping = OpRetention {
-            memory: Memory {
-                now_ms: 0,
-                has_just_started: false,
-            },
+            memory: memory(0),
             proposal_ms: 0,
             name_ms: 0,
         };
@@ -160,10 +158,7 @@ mod tests {
             name: Some(OpId(6)),
         };
         let keeping = OpRetention {
-            memory: Memory {
-                now_ms: 7,
-                has_just_started: false,
-            },
+            memory: memory(7),
             proposal_ms: 8,
             name_ms: 9,
         };

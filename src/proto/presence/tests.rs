@@ -6,12 +6,12 @@ use super::*;
 use crate::applied::Applied;
 use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
-use crate::kv::causal::Actor;
+use crate::kv::fixtures::{actor, memory};
 use crate::kv::map::KeyedAdds;
 use crate::kv::object::apply::{Outcome, apply};
-use crate::kv::object::{Action, Basis, Condition, Memory, NewVersion, Update};
+use crate::kv::object::{Action, Basis, Condition, NewVersion, Update};
 use crate::level::Level;
-use ringfort_base::id::{Incarnation, OpId};
+use ringfort_base::id::OpId;
 
 fn row(node: u64, value: &'static str) -> Row {
     Row {
@@ -53,36 +53,25 @@ fn written(old: &Object, write: Option<Write>) -> Object {
         keyed: false,
         op_until_ms: None,
     };
-    let actor = Actor {
-        node: NodeId(9),
-        incarnation: Incarnation(1),
+    let version = NewVersion {
+        actor: actor(9),
+        counter,
+        now_ms: 1,
+        stamp_ms: 1,
+        fixed: None,
+        keyed_adds: KeyedAdds::Noted,
+        behind_ms: 0,
+        above: None,
+        memory: memory(0),
     };
-    let memory = Memory {
-        now_ms: 0,
-        has_just_started: false,
-    };
-    let Outcome::Applied { object, .. } = apply(
-        Some(old),
-        &update,
-        NewVersion {
-            actor,
-            counter,
-            now_ms: 1,
-            stamp_ms: 1,
-            fixed: None,
-            keyed_adds: KeyedAdds::Noted,
-            behind_ms: 0,
-            above: None,
-            memory,
-        },
-    ) else {
+    let Outcome::Applied { object, .. } = apply(Some(old), &update, version) else {
         panic!("refused")
     };
     object
 }
 
-fn after(old: &Object, comparison_request: Intent) -> Object {
-    written(old, plan(old, &comparison_request, all_up))
+fn after(old: &Object, intent: Intent) -> Object {
+    written(old, plan(old, &intent, all_up))
 }
 
 fn holders(object: &Object) -> Vec<u64> {

@@ -151,14 +151,19 @@ impl Window {
         offer
     }
 
+    /// The rows that may be ready by some node's clock, oldest first.
+    fn upcoming(&self, now_ms: u64) -> impl Iterator<Item = (&Position, &Entry)> + Clone {
+        self.rows
+            .iter()
+            .take_while(move |((ready, _), _)| *ready <= now_ms + SKEW_MS)
+    }
+
     /// The partition whose first owner should get the next request for an offer. `None` if no row
     /// is ready.
     pub fn preferred_partition(&self, context: &OfferContext) -> Option<PartitionId> {
-        let upcoming = self
-            .rows
-            .iter()
-            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
-        let available = upcoming.filter(|(_, entry)| entry.available_in_ms(context) == 0);
+        let available = self
+            .upcoming(context.now_ms)
+            .filter(|(_, entry)| entry.available_in_ms(context) == 0);
         let ((oldest_ms, _), oldest) = available.clone().next()?;
 
         // Groups are served strictly in order, so a group neither passes another row nor is passed.
@@ -174,11 +179,9 @@ impl Window {
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at
     /// [`SKEW_MS`].
     pub fn next_offer_in_ms(&self, context: &OfferContext) -> u64 {
-        let upcoming = self
-            .rows
-            .iter()
-            .take_while(|((ready, _), _)| *ready <= context.now_ms + SKEW_MS);
-        let own = upcoming.filter(|(_, entry)| context.leads.contains(entry.partition));
+        let own = self
+            .upcoming(context.now_ms)
+            .filter(|(_, entry)| context.leads.contains(entry.partition));
         own.map(|(_, entry)| entry.available_in_ms(context))
             .fold(SKEW_MS, u64::min)
     }
@@ -196,17 +199,18 @@ mod tests {
         leads: Partitions::ALL,
     };
 
+    fn ready_at(ready_ms: u64) -> Head {
+        Head {
+            ready: Some(ready_ms),
+            at: 0,
+        }
+    }
+
     fn note(window: &mut Window, (ready, key): &Position, version: u64) {
         window.update_row(
             key.clone(),
             PartitionId(0),
-            Some((
-                Head {
-                    ready: Some(*ready),
-                    at: 0,
-                },
-                version,
-            )),
+            Some((ready_at(*ready), version)),
         );
     }
 
@@ -260,28 +264,8 @@ mod tests {
         ] {
             let mut window = Window::default();
             window.extend_to((LOOKAHEAD_MS, Blob::default()));
-            window.update_row(
-                Blob(older.into()),
-                remote,
-                Some((
-                    Head {
-                        ready: Some(0),
-                        at: 0,
-                    },
-                    0,
-                )),
-            );
-            window.update_row(
-                Blob(younger.into()),
-                local,
-                Some((
-                    Head {
-                        ready: Some(ready),
-                        at: 0,
-                    },
-                    0,
-                )),
-            );
+            window.update_row(Blob(older.into()), remote, Some((ready_at(0), 0)));
+            window.update_row(Blob(younger.into()), local, Some((ready_at(ready), 0)));
             assert_eq!(
                 window.preferred_partition(&moment),
                 Some(preferred),

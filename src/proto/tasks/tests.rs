@@ -111,14 +111,9 @@ impl Site {
     }
 
     fn done(&mut self, fence: u64) -> Result<(), TaskError> {
+        let end = End::new(Outcome::Ok, "", self.now.wall_ms);
         self.tasks
-            .apply(
-                Change::Report {
-                    fence,
-                    end: End::new(Outcome::Ok, "", self.now.wall_ms),
-                }
-                .of("t"),
-            )
+            .apply(Change::Report { fence, end }.of("t"))
             .map(drop)
     }
 
@@ -305,14 +300,8 @@ fn a_tick_during_a_run_is_skipped_or_waits_and_a_pause_is_one_row() {
         assert_eq!(site.run_at(site.now.wall_ms), next);
         site.tasks.apply(Change::Pause.of("t")).unwrap();
         assert_eq!(site.run_at(START + 9 * MINUTE), None);
-        site.tasks
-            .apply(
-                Change::Resume {
-                    at_ms: site.now.wall_ms,
-                }
-                .of("t"),
-            )
-            .unwrap();
+        let at_ms = site.now.wall_ms;
+        site.tasks.apply(Change::Resume { at_ms }.of("t")).unwrap();
         assert_eq!(
             (site.run_at(site.now.wall_ms), &site.rows()[2..]),
             (None, &[("skipped", 7)][..])
@@ -466,20 +455,18 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
         }
         .of("t")
     };
+    let begin = |tick_ms, by_hand| Decision::Begin {
+        tick_ms,
+        by_hand,
+        holder: holder("a"),
+    };
     let commands = vec![
         put(
             "t",
             json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm", "overlap": "wait" }),
         ),
         TaskCommand::Lead(leader),
-        decide(
-            1,
-            Decision::Begin {
-                tick_ms: 5,
-                by_hand: false,
-                holder: holder("a"),
-            },
-        ),
+        decide(1, begin(5, false)),
         decide(
             2,
             Decision::Again {
@@ -503,14 +490,7 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
         ),
         decide(6, Decision::Rewind),
         Change::RunNow { at_ms: 7 }.of("t"),
-        decide(
-            8,
-            Decision::Begin {
-                tick_ms: 7,
-                by_hand: true,
-                holder: holder("a"),
-            },
-        ),
+        decide(8, begin(7, true)),
         Change::Report {
             fence: 3,
             end: end(Outcome::Failed),

@@ -412,31 +412,18 @@ impl Tracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::ring::layout::Candidate;
-    use crate::kv::causal::{Actor, Dot};
-    use ringfort_base::id::Incarnation;
+    use crate::cluster::ring::fixtures::first;
+    use crate::kv::fixtures::dot;
 
     #[test]
     fn each_deletion_is_news_once_although_the_read_finds_no_tombstone() {
         let me = NodeId(1);
         let key = Blob(b"k".to_vec().into());
-        let layout = Layout::first(
-            me,
-            Candidate {
-                zone: String::new(),
-                weight: 1,
-            },
-        );
+        let layout = first();
         let mut tracker = Tracker::new(me, &layout, BucketNumbers::default(), 0);
         let mut is_change = |counter| {
             let mut context = Context::new();
-            context.add(Dot {
-                actor: Actor {
-                    node: me,
-                    incarnation: Incarnation(1),
-                },
-                counter,
-            });
+            context.add(dot(me.0, counter));
             let next = Cursor {
                 feed: 1,
                 position: counter,

@@ -2,8 +2,7 @@
 
 use super::*;
 use crate::change_log::entry::{Addressees, HOUR_MS};
-use crate::kv::causal::Actor;
-use ringfort_base::id::{Incarnation, NodeId};
+use crate::kv::fixtures::actor;
 
 const LOG: BucketId = BucketId(9);
 const SINK: SinkId = SinkId(1);
@@ -29,16 +28,13 @@ fn arrange(backlog: &mut Backlog, from_ms: Option<u64>) {
 /// One entry in each of these hours.
 fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [Item; N]) {
     let mut backlog = Backlog::default();
-    let actor = Actor {
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-    };
+
     arrange(&mut backlog, Some(0));
     let items = hours.map(|hour| {
         let segment = Segment::at(LOG, PartitionId(0), hour * HOUR_MS);
         let id = EntryId {
             segment,
-            number: Addressees::UpTo(SINK).number(actor, hour + 1),
+            number: Addressees::UpTo(SINK).number(actor(1), hour + 1),
         };
         backlog.stored(Slot::Entry(id), 100);
         backlog.read(segment, &Progress::default(), 0);
@@ -53,16 +49,11 @@ fn entries_of_a_log_that_is_not_known_yet_are_kept_and_those_of_a_removed_one_ar
     let removed = BucketId(LOG.0 - 1);
     let new = BucketId(LOG.0 + 1);
     for bucket in [removed, new] {
-        backlog.stored(
-            Slot::Entry(EntryId {
-                segment: Segment {
-                    bucket,
-                    ..id.segment
-                },
-                ..id
-            }),
-            1,
-        );
+        let segment = Segment {
+            bucket,
+            ..id.segment
+        };
+        backlog.stored(Slot::Entry(EntryId { segment, ..id }), 1);
     }
     arrange(&mut backlog, None);
     assert_eq!([removed, new].map(|log| backlog.held(log).count()), [0, 1]);
@@ -160,22 +151,14 @@ fn buckets_take_turns_however_old_their_entries_are() {
         BucketId(99),
         leads.into(),
     );
-    let actor = Actor {
-        node: NodeId(1),
-        incarnation: Incarnation(1),
-    };
+
     for (log, hour, count) in (1..600)
         .map(|count| (LOG, 1, count))
         .chain([(other.1, 2, 1)])
     {
         let segment = Segment::at(log, PartitionId(0), hour * HOUR_MS);
-        backlog.stored(
-            Slot::Entry(EntryId {
-                segment,
-                number: Addressees::UpTo(other.0).number(actor, count),
-            }),
-            1,
-        );
+        let number = Addressees::UpTo(other.0).number(actor(1), count);
+        backlog.stored(Slot::Entry(EntryId { segment, number }), 1);
         backlog.read(segment, &Progress::default(), 0);
     }
     let mut feeds_of_next = |limit| {

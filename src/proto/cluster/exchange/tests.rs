@@ -43,6 +43,12 @@ fn mine_to_ask() -> PartitionId {
         .unwrap()
 }
 
+/// Reports settled roots that differ, of a partition for which `ME` asks.
+fn report_difference(ledger: &mut Ledger, now_ms: u64) -> Option<Mode> {
+    let roots = (root(1, true), root(2, true));
+    ledger.roots(ME, OTHER, mine_to_ask(), roots, now_ms)
+}
+
 #[test]
 fn settled_roots_that_differ_are_compared_at_once_and_others_now_and_then() {
     let mut ledger = Ledger::default();
@@ -131,16 +137,7 @@ fn long_searches_that_repair_nothing_back_off_and_the_difference_stays_known() {
         let mut ledger = Ledger::default();
         let mut starts = Vec::new();
         for second in 0..200 {
-            if ledger
-                .roots(
-                    ME,
-                    OTHER,
-                    mine_to_ask(),
-                    (root(1, true), root(2, true)),
-                    second * 1000,
-                )
-                .is_some()
-            {
+            if report_difference(&mut ledger, second * 1000).is_some() {
                 ledger.ended(
                     OTHER,
                     mine_to_ask(),
@@ -164,13 +161,7 @@ fn the_absence_of_the_other_owner_does_not_count_as_failed_repair() {
     let mut ledger = Ledger::default();
     for second in 0..1000 {
         if !(5..600).contains(&second) {
-            ledger.roots(
-                ME,
-                OTHER,
-                mine_to_ask(),
-                (root(1, true), root(2, true)),
-                second * 1000,
-            );
+            report_difference(&mut ledger, second * 1000);
         }
         assert_eq!(
             ledger.differing_for(120_000, second * 1000).is_empty(),
@@ -190,6 +181,14 @@ fn lacking(keys: &[(&str, u64)]) -> Difference {
 
 fn some() -> Difference {
     lacking(&[("lost", 1)])
+}
+
+fn request_digests(request_id: u64, of: &Difference, after: Option<u8>) -> Effect<u8> {
+    Effect::RequestDigests {
+        request_id,
+        scope: of.scope(),
+        after,
+    }
 }
 
 #[test]
@@ -213,11 +212,7 @@ fn writes_in_flight_are_not_searched_for() {
         );
         assert_eq!(
             compare.poll_effect(),
-            Some(Effect::RequestDigests {
-                request_id: 3,
-                scope: searched.scope(),
-                after: None
-            })
+            Some(request_digests(3, &searched, None))
         );
     }
 }
@@ -247,11 +242,7 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.leaves(1, some(), 1);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::RequestDigests {
-            request_id: 2,
-            scope: some().scope(),
-            after: None
-        })
+        Some(request_digests(2, &some(), None))
     );
     compare.digests(
         2,
@@ -262,11 +253,7 @@ fn what_differs_twice_is_brought_and_sent() {
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::RequestDigests {
-            request_id: 3,
-            scope: some().scope(),
-            after: Some(4)
-        })
+        Some(request_digests(3, &some(), Some(4)))
     );
     compare.digests(3, [(5, 50)], [], None, 3);
     assert_eq!(
@@ -315,6 +302,14 @@ fn what_differs_twice_is_brought_and_sent() {
     );
 }
 
+/// The fingerprints of a key that both owners hold.
+fn both(mine: u64, theirs: u64) -> Pair {
+    Pair {
+        mine: Some(mine),
+        theirs: Some(theirs),
+    }
+}
+
 #[test]
 fn what_changes_between_two_comparisons_is_left_alone() {
     for mode in [Mode::Busy, Mode::Thorough] {
@@ -325,13 +320,7 @@ fn what_changes_between_two_comparisons_is_left_alone() {
         compare.digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_AGAIN_MS);
         compare.handle_timeout(SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
 
-        let now = BTreeMap::from([(
-            1,
-            Pair {
-                mine: Some(10),
-                theirs: Some(12),
-            },
-        )]);
+        let now = BTreeMap::from([(1, both(10, 12))]);
         compare.rechecked(4, &now, SAMPLE_AGAIN_MS + RECHECK_DELAY_MS);
         assert_eq!(
             compare.outcome(),
@@ -348,13 +337,9 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     compare.digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
     compare.handle_timeout(RECHECK_DELAY_MS);
 
-    let pair = |mine, theirs| Pair {
-        mine: Some(mine),
-        theirs: Some(theirs),
-    };
     compare.rechecked(
         3,
-        &BTreeMap::from([(1, pair(10, 12)), (2, pair(22, 22))]),
+        &BTreeMap::from([(1, both(10, 12)), (2, both(22, 22))]),
         RECHECK_DELAY_MS,
     );
     assert_eq!(

@@ -35,40 +35,52 @@ struct World {
     changes: Vec<(u64, NodeId, NodeId, Status)>,
 }
 
+fn statuses_of(member: &Membership) -> Vec<(NodeId, Status)> {
+    member
+        .view()
+        .map(|(node, seen)| (node, seen.status))
+        .collect()
+}
+
 impl World {
     fn new(nodes: u64, seed: u64) -> Self {
         let ids: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         let mut world = Self::empty(seed);
         for id in &ids {
-            world.nodes.insert(
-                *id,
-                Node {
-                    cluster: ClusterId(1),
-                    starts: 0,
-                    member: None,
-                    paused: None,
-                },
-            );
+            world.add(*id, ClusterId(1));
         }
         ids.iter().for_each(|id| world.start(*id));
         world
     }
 
+    /// A cluster in which all nodes see each other as up.
+    fn formed(nodes: u64, seed: u64) -> Self {
+        let mut world = Self::new(nodes, seed);
+        world.until(20_000, Self::all_up);
+        world
+    }
+
     fn empty(seed: u64) -> Self {
-        let nodes = BTreeMap::new();
-        let wire = BTreeMap::new();
-        let cut = BTreeSet::new();
-        let rng = SplitMix64::seed_from_u64(seed);
         Self {
             now: 1000,
             sent: 0,
-            rng,
-            nodes,
-            wire,
+            rng: SplitMix64::seed_from_u64(seed),
+            nodes: BTreeMap::new(),
+            wire: BTreeMap::new(),
             loss_percent: 0,
-            cut,
+            cut: BTreeSet::new(),
             changes: Vec::new(),
         }
+    }
+
+    fn add(&mut self, id: NodeId, cluster: ClusterId) {
+        let node = Node {
+            cluster,
+            starts: 0,
+            member: None,
+            paused: None,
+        };
+        self.nodes.insert(id, node);
     }
 
     fn start(&mut self, id: NodeId) {
@@ -93,10 +105,7 @@ impl World {
     fn on(&mut self, id: NodeId, act: impl FnOnce(&mut Membership, u64)) {
         let now = self.now;
         let member = self.nodes.get_mut(&id).unwrap().member.as_mut().unwrap();
-        let before: Vec<_> = member
-            .view()
-            .map(|(node, seen)| (node, seen.status))
-            .collect();
+        let before = statuses_of(member);
         act(member, now);
         for ((node, was), (_, seen)) in before.into_iter().zip(member.view()) {
             if was != seen.status {
@@ -171,6 +180,14 @@ impl World {
         self.now - began
     }
 
+    fn kill(&mut self, id: NodeId) {
+        self.nodes.get_mut(&id).unwrap().member = None;
+    }
+
+    fn pause(&mut self, id: NodeId) {
+        self.nodes.get_mut(&id).unwrap().paused = Some(Vec::new());
+    }
+
     fn thaw(&mut self, id: NodeId) {
         let held = self.nodes.get_mut(&id).unwrap().paused.take().unwrap();
         // Timers first: the order that is worse.
@@ -178,6 +195,16 @@ impl World {
         for (from, bytes) in held {
             self.deliver(from, id, bytes);
         }
+    }
+
+    fn member(&self, id: u64) -> &Membership {
+        self.nodes[&NodeId(id)].member.as_ref().unwrap()
+    }
+
+    fn has_seen_a_death(&self) -> bool {
+        self.changes
+            .iter()
+            .any(|(_, _, _, status)| *status == Status::Down)
     }
 
     fn status(&self, of: u64, at: u64) -> Option<Status> {
@@ -194,15 +221,7 @@ impl World {
             .iter()
             .filter_map(|(id, node)| Some((*id, node.member.as_ref()?)));
         views
-            .map(|(id, member)| {
-                (
-                    id,
-                    member
-                        .view()
-                        .map(|(node, seen)| (node, seen.status))
-                        .collect(),
-                )
-            })
+            .map(|(id, member)| (id, statuses_of(member)))
             .collect()
     }
 
@@ -263,7 +282,7 @@ fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
         let pause = world.rng.next_u64() % 1500;
         world.run(pause);
         let victim = world.rng.next_u64() % nodes + 1;
-        world.nodes.get_mut(&NodeId(victim)).unwrap().member = None;
+        world.kill(NodeId(victim));
         world.changes.clear();
         let killed = world.now;
         world.until(60_000, |world| world.all_see(victim, Status::Down));
@@ -272,14 +291,7 @@ fn kills(nodes: u64, kills: u64, loss_percent: u64) -> Vec<u64> {
                 (*by, *of, *status) == (NodeId(observer), NodeId(victim), Status::Down)
             };
             took.push(world.changes.iter().rfind(seen).unwrap().0 - killed);
-            assert_eq!(
-                world.nodes[&NodeId(observer)]
-                    .member
-                    .as_ref()
-                    .unwrap()
-                    .score(),
-                0
-            );
+            assert_eq!(world.member(observer).score(), 0);
         }
         world.start(NodeId(victim));
         world.until(60_000, World::all_up);
@@ -306,27 +318,19 @@ fn nobody_is_falsely_called_dead_over_a_lossy_network() {
     world.until(20_000, World::all_up);
     world.changes.clear();
     world.run(1_800_000);
-    assert!(
-        world
-            .changes
-            .iter()
-            .all(|(_, _, _, status)| *status != Status::Down),
-        "{:?}",
-        world.changes
-    );
+    assert!(!world.has_seen_a_death(), "{:?}", world.changes);
 }
 
 #[test]
 fn who_was_not_run_accuses_nobody() {
     for seed in 0..40 {
-        let mut world = World::new(5, seed);
-        world.until(20_000, World::all_up);
+        let mut world = World::formed(5, seed);
         let pause = 600 + world.rng.next_u64() % 12_000;
-        world.nodes.get_mut(&NodeId(2)).unwrap().paused = Some(Vec::new());
+        world.pause(NodeId(2));
         world.run(pause);
         world.changes.clear();
         world.thaw(NodeId(2));
-        let score = world.nodes[&NodeId(2)].member.as_ref().unwrap().score();
+        let score = world.member(2).score();
         assert!(score > 0);
         assert!(score <= HEALTH_SCORE_MAX);
         world.until(15_000, World::all_up);
@@ -341,24 +345,19 @@ fn who_was_not_run_accuses_nobody() {
             "seed {seed}"
         );
         world.run(30_000);
-        assert_eq!(
-            world.nodes[&NodeId(2)].member.as_ref().unwrap().score(),
-            0,
-            "health comes back"
-        );
+        assert_eq!(world.member(2).score(), 0, "health comes back");
     }
 }
 
 #[test]
 fn a_suspicion_from_before_a_pause_is_no_verdict_after_it() {
     for seed in 0..20 {
-        let mut world = World::new(3, seed);
-        world.until(20_000, World::all_up);
-        world.nodes.get_mut(&NodeId(3)).unwrap().paused = Some(Vec::new());
+        let mut world = World::formed(3, seed);
+        world.pause(NodeId(3));
         world.until(5000, |world| world.status(3, 2) == Some(Status::Suspect));
         world.run(1500);
         // Now the observer is not run, and the suspect objects meanwhile.
-        world.nodes.get_mut(&NodeId(2)).unwrap().paused = Some(Vec::new());
+        world.pause(NodeId(2));
         world.thaw(NodeId(3));
         world.run(2500);
         world.changes.clear();
@@ -373,8 +372,7 @@ fn a_suspicion_from_before_a_pause_is_no_verdict_after_it() {
 
 #[test]
 fn in_bad_health_a_node_asks_less_and_gives_more_time() {
-    let mut world = World::new(2, 81);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(2, 81);
     let mut sent = [0; 2];
     for (bad, sent) in [false, true].into_iter().zip(&mut sent) {
         let before = world.sent;
@@ -391,11 +389,8 @@ fn in_bad_health_a_node_asks_less_and_gives_more_time() {
         bad * 3 < good * 2,
         "{good} messages in good health, {bad} in bad"
     );
-    assert_eq!(
-        world.nodes[&NodeId(1)].member.as_ref().unwrap().score(),
-        HEALTH_SCORE_MAX
-    );
-    world.nodes.get_mut(&NodeId(2)).unwrap().member = None;
+    assert_eq!(world.member(1).score(), HEALTH_SCORE_MAX);
+    world.kill(NodeId(2));
     let killed = world.now;
     while world.status(2, 1) != Some(Status::Down) {
         world.run(1000);
@@ -411,29 +406,20 @@ fn in_bad_health_a_node_asks_less_and_gives_more_time() {
 
 #[test]
 fn a_short_pause_is_slow_and_not_dead() {
-    let mut world = World::new(3, 9);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 9);
     for _ in 0..50 {
-        world.nodes.get_mut(&NodeId(3)).unwrap().paused = Some(Vec::new());
+        world.pause(NodeId(3));
         let pause = 200 + world.rng.next_u64() % 2500;
         world.run(pause);
         world.thaw(NodeId(3));
         world.run(6000);
     }
-    assert!(
-        world
-            .changes
-            .iter()
-            .all(|(_, _, _, status)| *status != Status::Down),
-        "{:?}",
-        world.changes
-    );
+    assert!(!world.has_seen_a_death(), "{:?}", world.changes);
 }
 
 #[test]
 fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
-    let mut world = World::new(5, 11);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(5, 11);
     for round in 0..40 {
         let restart = NodeId(round % 5 + 1);
         let in_order = round % 2 == 0;
@@ -442,7 +428,7 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
             world.on(restart, |member, now| member.leave(Goodbye::Restart, now));
             world.until(200, |world| world.all_see(restart.0, Status::Leaving));
         }
-        world.nodes.get_mut(&restart).unwrap().member = None;
+        world.kill(restart);
         world.run(700);
         world.start(restart);
         let took = world.until(5000, World::all_up);
@@ -462,19 +448,10 @@ fn a_restarted_node_is_up_within_seconds_with_or_without_a_goodbye() {
 
 #[test]
 fn a_goodbye_is_distinguished_from_a_failure() {
-    let mut world = World::new(3, 5);
-    world.until(20_000, World::all_up);
-    let reason = |world: &World| {
-        world.nodes[&NodeId(1)]
-            .member
-            .as_ref()
-            .unwrap()
-            .seen(NodeId(3))
-            .unwrap()
-            .reason
-    };
+    let mut world = World::formed(3, 5);
+    let reason = |world: &World| world.member(1).seen(NodeId(3)).unwrap().reason;
     world.on(NodeId(3), |member, now| member.leave(Goodbye::Stop, now));
-    world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
+    world.kill(NodeId(3));
     world.until(1000, |world| world.all_see(3, Status::Gone));
     assert_eq!(reason(&world), Reason::Stopped);
     world.run(120_000);
@@ -483,14 +460,14 @@ fn a_goodbye_is_distinguished_from_a_failure() {
     world.until(15_000, World::all_up);
     // Who restarts and does not come back has failed after all.
     world.on(NodeId(3), |member, now| member.leave(Goodbye::Restart, now));
-    world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
+    world.kill(NodeId(3));
     world.until(1000, |world| world.all_see(3, Status::Leaving));
     let took = world.until(70_000, |world| world.all_see(3, Status::Down));
     assert!(took >= 50_000, "{took}");
     assert!(reason(&world) == Reason::RestartedNot, "{took}");
     world.start(NodeId(3));
     world.until(15_000, World::all_up);
-    world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
+    world.kill(NodeId(3));
     world.until(10_000, |world| world.all_see(3, Status::Suspect));
     world.until(10_000, |world| world.all_see(3, Status::Down));
     assert_eq!(reason(&world), Reason::NoAnswer);
@@ -499,8 +476,7 @@ fn a_goodbye_is_distinguished_from_a_failure() {
 
 #[test]
 fn a_goodbye_arrives_although_the_first_one_was_lost() {
-    let mut world = World::new(3, 91);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 91);
     world.cut = [(NodeId(3), NodeId(1))].into();
     world.on(NodeId(3), |member, now| member.leave(Goodbye::Stop, now));
     world.cut.clear();
@@ -512,8 +488,7 @@ fn a_goodbye_arrives_although_the_first_one_was_lost() {
 
 #[test]
 fn a_split_is_seen_and_heals() {
-    let mut world = World::new(5, 21);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(5, 21);
     for round in 0..10_u64 {
         let here = |id: u64| id <= 2 + round % 2;
         for a in 1..=5 {
@@ -535,8 +510,7 @@ fn a_split_is_seen_and_heals() {
 
 #[test]
 fn who_lost_all_members_finds_them_again() {
-    let mut world = World::new(4, 31);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(4, 31);
     for other in 2..=4 {
         world.cut.insert((NodeId(1), NodeId(other)));
         world.cut.insert((NodeId(other), NodeId(1)));
@@ -574,8 +548,7 @@ fn who_lost_all_members_finds_them_again() {
 #[test]
 fn a_node_that_keeps_sending_does_not_stay_suspect() {
     for seed in 0..60 {
-        let mut world = World::new(3, seed);
-        world.until(20_000, World::all_up);
+        let mut world = World::formed(3, seed);
         let others = [NodeId(2), NodeId(3)];
         world.cut = others
             .iter()
@@ -595,15 +568,7 @@ fn two_full_clusters_do_not_merge() {
     let mut world = World::empty(41);
     for id in 1..=6 {
         let cluster = ClusterId(if id <= 3 { 1 } else { 2 });
-        world.nodes.insert(
-            NodeId(id),
-            Node {
-                cluster,
-                starts: 0,
-                member: None,
-                paused: None,
-            },
-        );
+        world.add(NodeId(id), cluster);
     }
     (1..=6).for_each(|id| world.start(NodeId(id)));
     world.run(120_000);
@@ -618,8 +583,7 @@ fn two_full_clusters_do_not_merge() {
 
 #[test]
 fn a_message_is_checked_before_anything_is_handled() {
-    let mut world = World::new(3, 51);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 51);
     let message = loop {
         world.step();
         if let Some((_, (from, to, bytes))) = world.wire.first_key_value() {
@@ -689,8 +653,7 @@ fn a_message_is_checked_before_anything_is_handled() {
 
 #[test]
 fn who_was_removed_is_not_seen_or_asked_any_more() {
-    let mut world = World::new(4, 71);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(4, 71);
     for other in 1..=3 {
         world.on(NodeId(other), |member, now| member.forget(NodeId(4), now));
     }
@@ -735,10 +698,9 @@ fn gossip_pauses_without_updates_and_resumes_with_the_next_one() {
             .filter_map(|node| node.member.as_ref()?.paused_gossip.as_ref())
             .count()
     };
-    let mut world = World::new(3, 1);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 1);
     world.until(20_000, |world| paused(world) == 3);
-    world.nodes.get_mut(&NodeId(3)).unwrap().member = None;
+    world.kill(NodeId(3));
     world.until(3_000, |world| paused(world) == 0);
     world.until(20_000, |world| {
         world.all_see(3, Status::Down) && paused(world) == 2

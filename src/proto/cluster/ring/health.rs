@@ -81,7 +81,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::{Health, health_of};
-    use crate::cluster::ring::layout::{Candidate, Layout};
+    use crate::cluster::ring::fixtures::{candidate, first};
+    use crate::cluster::ring::layout::Layout;
     use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
     use crate::cluster::ring::plan::Plan;
     use ringfort_base::id::NodeId;
@@ -89,20 +90,12 @@ mod tests {
 
     /// Three owners of everything, all synced.
     fn of_three() -> Layout {
-        let candidate = |node: u64| {
-            (
-                NodeId(node),
-                Candidate {
-                    zone: node.to_string(),
-                    weight: 1,
-                },
-            )
-        };
-        let mut layout = Layout::first(NodeId(1), candidate(1).1);
+        let entry = |node| (NodeId(node), candidate(node));
+        let mut layout = first();
         let lists = vec![vec![NodeId(1), NodeId(2), NodeId(3)]; PARTITIONS];
         let plan = Plan {
             base: layout.planned,
-            nodes: BTreeMap::from([1, 2, 3].map(candidate)),
+            nodes: BTreeMap::from([1, 2, 3].map(entry)),
             lists,
         };
         layout.commit(plan, &[]).unwrap();

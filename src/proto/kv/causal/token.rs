@@ -69,10 +69,11 @@ pub fn decode(
 #[cfg(test)]
 mod tests {
     use super::{BadContext, decode, encode};
-    use crate::kv::causal::{Actor, Context, Dot};
+    use crate::kv::causal::Context;
+    use crate::kv::fixtures::dot;
     use crate::kv::key::{IndexKey, Key};
     use ringfort_base::checksum::HmacKey;
-    use ringfort_base::id::{BucketId, Incarnation, NodeId};
+    use ringfort_base::id::BucketId;
     use ringfort_base::redact::Redacted;
 
     #[test]
@@ -81,13 +82,7 @@ mod tests {
         let other = IndexKey::new(BucketId(1), &Key::new(b"b".to_vec()).unwrap());
         let secret = Redacted::new(HmacKey::new(&[7; 32]));
         let mut context = Context::new();
-        context.add_run(Dot {
-            actor: Actor {
-                node: NodeId(1),
-                incarnation: Incarnation(9),
-            },
-            counter: 3,
-        });
+        context.add_run(dot(1, 3));
         let text = encode(&secret, &key, &context);
         assert_eq!(decode(&secret, &key, &text), Ok(context));
         assert_eq!(decode(&secret, &key, "none"), Ok(Context::new()));

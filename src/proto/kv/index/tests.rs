@@ -134,7 +134,7 @@ proptest! {
     ) {
         let [equals, starts, from, before] = conditions.clone().map(|text| text.map(String::into_bytes));
         let selection = Selection { equals, starts, from, before, prefix: vec![0] };
-let index = index(Type::Text);
+        let index = index(Type::Text);
         let span = selection.span(way);
         for (number, list) in (0..).zip(lists) {
             let fits = |text: &String| {
@@ -142,7 +142,7 @@ let index = index(Type::Text);
                 conditions.iter().zip(tests).all(|(given, test)| given.as_ref().is_none_or(|given| test(text, given)))
             };
             let key = [0, 0, number];
-let object = object(&json!({ "f": list }));
+            let object = object(&json!({ "f": list }));
             let rows = index.positions(&key, &object);
             prop_assert!(rows.iter().all(|row| key_of(row) == Some(&key)));
             let within = rows.iter().filter(|row| (&*span.from.0..&*span.to.0).contains(&row.as_slice()));

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::kv::bucket::Kind;
-use crate::kv::object::Memory;
+use crate::kv::fixtures::memory;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -45,16 +45,24 @@ fn put(json: &str) -> Action {
 }
 
 fn update(action: Action) -> Update {
-    let basis = Basis::Current;
-    let condition = Condition::None;
     Update {
         kind: Kind::Map,
         action,
-        basis,
-        condition,
+        basis: Basis::Current,
+        condition: Condition::None,
         op: OpId(u128::MAX),
         keyed: false,
         op_until_ms: None,
+    }
+}
+
+/// Operations with the idempotency key `op`.
+fn keyed(op: u128, json: &Value) -> Update {
+    Update {
+        op: OpId(op),
+        keyed: true,
+        op_until_ms: Some(1000),
+        ..update(operations(json))
     }
 }
 
@@ -74,10 +82,7 @@ impl Owner {
 
     fn apply(&mut self, update: &Update) -> Result<(), Refusal> {
         self.counter += 1;
-        let memory = Memory {
-            now_ms: 0,
-            has_just_started: false,
-        };
+
         let mint = NewVersion {
             actor: self.actor,
             counter: self.counter,
@@ -87,7 +92,7 @@ impl Owner {
             now_ms: self.now_ms,
             behind_ms: 0,
             above: None,
-            memory,
+            memory: memory(0),
         };
         match apply::apply(Some(&self.object), update, mint) {
             Outcome::Applied { object, .. } => self.object = object,
@@ -432,12 +437,7 @@ fn an_expired_record_begins_again() {
 #[test]
 fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number() {
     let mut owner = Owner::new(1);
-    let named = |name, amount: i64| Update {
-        op: OpId(name),
-        keyed: true,
-        op_until_ms: Some(1000),
-        ..update(operations(&json!({ "n": { "add": amount } })))
-    };
+    let named = |name, amount: i64| keyed(name, &json!({ "n": { "add": amount } }));
     (0..300)
         .chain(300 - 256..300)
         .for_each(|name| owner.apply(&named(name, 1)).unwrap());
@@ -449,12 +449,7 @@ fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number()
 
 /// Two owners that have each applied this request.
 fn applied_twice(json: &Value) -> [Owner; 2] {
-    let request = Update {
-        op: OpId(1),
-        keyed: true,
-        op_until_ms: Some(1000),
-        ..update(operations(json))
-    };
+    let request = keyed(1, json);
     [1, 2].map(|node| {
         let mut owner = Owner::new(node);
         owner.apply(&request).unwrap();
@@ -470,14 +465,7 @@ fn an_add_that_two_owners_applied_counts_once_for_ever() {
     // The record forgets the key, and the same request is then a new one.
     a.object.ops.clear();
     a.patch(json!({ "n": { "add": 1 } }));
-    let again = update(operations(&json!({ "n": { "add": 5 } })));
-    a.apply(&Update {
-        op: OpId(1),
-        keyed: true,
-        op_until_ms: Some(1000),
-        ..again
-    })
-    .unwrap();
+    a.apply(&keyed(1, &json!({ "n": { "add": 5 } }))).unwrap();
     assert_eq!(a.receive(&b).shows(), json!({ "n": 11 }));
 }
 
@@ -599,7 +587,7 @@ proptest! {
     fn merge_is_commutative_associative_and_idempotent(steps in steps()) {
         let [a, b, c] = play(steps).map(|owner| owner.object);
         let ab = merge(&a, &b);
-let all = merge(&a, &merge(&b, &c));
+        let all = merge(&a, &merge(&b, &c));
         prop_assert_eq!(&ab, &merge(&b, &a));
         prop_assert_eq!(&merge(&ab, &c), &all);
         prop_assert_eq!(&merge(&a, &a), &a);

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context};
+use crate::kv::fixtures::memory;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::apply::{Outcome, Refusal, apply, remint};
 use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
@@ -30,11 +31,13 @@ fn put(kind: Kind, text: &str, op: u128) -> Update {
     }
 }
 
-/// The operations of these tests are remembered until 1,000,000.
-const MEMORY: Memory = Memory {
-    now_ms: 900_000,
-    has_just_started: false,
-};
+/// A put with an idempotency key.
+fn keyed_put(kind: Kind, text: &str, op: u128) -> Update {
+    Update {
+        keyed: true,
+        ..put(kind, text, op)
+    }
+}
 
 fn mint(node: u64, counter: u64) -> NewVersion {
     NewVersion {
@@ -49,8 +52,13 @@ fn mint(node: u64, counter: u64) -> NewVersion {
         now_ms: 1000 + counter,
         behind_ms: 0,
         above: None,
-        memory: MEMORY,
+        // The operations of these tests are remembered until 1,000,000.
+        memory: memory(900_000),
     }
+}
+
+fn stamped(stamp_ms: u64, mint: NewVersion) -> NewVersion {
+    NewVersion { stamp_ms, ..mint }
 }
 
 fn applied(old: Option<&Object>, update: &Update, mint: NewVersion) -> (Object, Context) {
@@ -158,19 +166,9 @@ fn the_last_writer_wins_whatever_the_clock_shows() {
     let (one, _) = applied(
         None,
         &put(Kind::Lww, "a", 1),
-        NewVersion {
-            stamp_ms: 9_000_000,
-            ..mint(1, 1)
-        },
+        stamped(9_000_000, mint(1, 1)),
     );
-    let (two, _) = applied(
-        Some(&one),
-        &put(Kind::Lww, "b", 2),
-        NewVersion {
-            stamp_ms: 5,
-            ..mint(1, 2)
-        },
-    );
+    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), stamped(5, mint(1, 2)));
     assert_eq!(texts(&two), ["b"]);
     assert!(two.siblings[0].stamp > one.siblings[0].stamp);
 }
@@ -307,10 +305,7 @@ fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
 
 #[test]
 fn an_operation_is_applied_once_and_answers_twice_the_same() {
-    let keyed = Update {
-        keyed: true,
-        ..put(Kind::Siblings, "a", 1)
-    };
+    let keyed = keyed_put(Kind::Siblings, "a", 1);
     let (one, context) = applied(None, &keyed, mint(1, 1));
     // Also after its value was overwritten.
     let over = Update {
@@ -320,19 +315,13 @@ fn an_operation_is_applied_once_and_answers_twice_the_same() {
     let (two, _) = applied(Some(&one), &over, mint(1, 2));
     let again = apply(Some(&two), &keyed, mint(1, 3));
     std::assert_matches!(again, Outcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
-    let other = Update {
-        keyed: true,
-        ..put(Kind::Siblings, "c", 1)
-    };
+    let other = keyed_put(Kind::Siblings, "c", 1);
     assert_eq!(
         apply(Some(&two), &other, mint(1, 3)),
         Outcome::Refused(Refusal::OpReused)
     );
     let later = NewVersion {
-        memory: Memory {
-            now_ms: 1_000_000,
-            ..MEMORY
-        },
+        memory: memory(1_000_000),
         ..mint(1, 3)
     };
     std::assert_matches!(
@@ -376,7 +365,7 @@ fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
         NewVersion {
             now_ms,
             stamp_ms: now_ms,
-            memory: Memory { now_ms, ..MEMORY },
+            memory: memory(now_ms),
             ..mint(1, number)
         },
     )
@@ -440,9 +429,8 @@ fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
 #[test]
 fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit() {
     let keyed = |op: u128| Update {
-        keyed: true,
         basis: Basis::Current,
-        ..put(Kind::Siblings, "x", op)
+        ..keyed_put(Kind::Siblings, "x", op)
     };
     let mut object = Object::default();
     for i in 1..=64 {
@@ -465,10 +453,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
         Outcome::Applied { .. }
     );
     let later = NewVersion {
-        memory: Memory {
-            now_ms: 9_000_000,
-            has_just_started: false,
-        },
+        memory: memory(9_000_000),
         ..mint(1, 65)
     };
     std::assert_matches!(
@@ -477,10 +462,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     );
     // Noted while the clock was far ahead: nothing is remembered for so long.
     let behind = NewVersion {
-        memory: Memory {
-            now_ms: 5,
-            has_just_started: false,
-        },
+        memory: memory(5),
         ..mint(1, 65)
     };
     std::assert_matches!(
@@ -492,14 +474,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
 #[test]
 fn decoding_without_a_copy_gives_the_same_object() {
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (mut object, _) = applied(
-        None,
-        &Update {
-            keyed: true,
-            ..put(Kind::Siblings, "hi", 5)
-        },
-        mint(1, 1),
-    );
+    let (mut object, _) = applied(None, &keyed_put(Kind::Siblings, "hi", 5), mint(1, 1));
     let empty = super::Content::Value {
         content_type: "text/plain".to_owned(),
         body: Default::default(),
@@ -524,14 +499,7 @@ fn decoding_without_a_copy_gives_the_same_object() {
 fn the_stored_format_is_frozen() {
     // Golden: data on customers' disks. A change here needs a new version and a migration.
     let key = IndexKey::new(BucketId(1), &Key::new(b"k".to_vec()).unwrap());
-    let (object, _) = applied(
-        None,
-        &Update {
-            keyed: true,
-            ..put(Kind::Siblings, "hi", 5)
-        },
-        mint(1, 1),
-    );
+    let (object, _) = applied(None, &keyed_put(Kind::Siblings, "hi", 5), mint(1, 1));
     let bytes = object.encode(&key);
     assert_eq!(Object::decode(&key, &bytes), Ok(object));
     assert_eq!(
@@ -590,14 +558,7 @@ fn what_is_minted_on_nothing_stands_above_what_was_purged_there() {
         "the clock is behind"
     );
     assert_eq!(stamp_of(None, above(3 << 16)), Stamp(5 << 16));
-    let (old, _) = applied(
-        None,
-        &put(Kind::Lww, "b", 2),
-        NewVersion {
-            stamp_ms: 4,
-            ..mint(1, 1)
-        },
-    );
+    let (old, _) = applied(None, &put(Kind::Lww, "b", 2), stamped(4, mint(1, 1)));
     assert_eq!(
         stamp_of(Some(&old), above(9 << 16)),
         Stamp(5 << 16),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{Depth, Entry, Partitions, Row, RowMerger, Step, TooFew, UnexpectedRows, Way, plan};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
+use crate::kv::fixtures::dot;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
 use crate::kv::quorum::Quorum;
@@ -18,21 +19,11 @@ const C: NodeId = NodeId(3);
 const BUCKET: BucketId = BucketId(7);
 const NOW: u64 = 1_000;
 
-fn dot(counter: u64) -> Dot {
-    Dot {
-        actor: Actor {
-            node: A,
-            incarnation: Incarnation(1),
-        },
-        counter,
-    }
-}
-
 /// The object after the writes up to this one, of which only the last one stays; of no bytes:
 /// deleted.
 fn after_write(counter: u64, bytes: usize) -> Object {
     let mut object = Object::default();
-    object.context.add_run(dot(counter));
+    object.context.add_run(dot(A.0, counter));
     let content = match bytes {
         0 => Content::Tombstone,
         _ => Content::Value {
@@ -41,7 +32,7 @@ fn after_write(counter: u64, bytes: usize) -> Object {
         },
     };
     object.siblings.push(Sibling {
-        dot: dot(counter),
+        dot: dot(A.0, counter),
         stamp: Stamp(counter << 16),
         expires_ms: None,
         content,
@@ -244,16 +235,12 @@ fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
 }
 
 fn rules(owners: &[NodeId], need: usize) -> Vec<(PartitionId, Quorum)> {
+    let rule = Quorum {
+        owners: owners.to_vec(),
+        need,
+    };
     PartitionId::all()
-        .map(|partition| {
-            (
-                partition,
-                Quorum {
-                    owners: owners.to_vec(),
-                    need,
-                },
-            )
-        })
+        .map(|partition| (partition, rule.clone()))
         .collect()
 }
 
@@ -352,7 +339,7 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
 {
     let ballot = |counter| Ballot {
         stamp: Stamp(counter),
-        dot: dot(counter),
+        dot: dot(A.0, counter),
     };
     let is_doubtful = |of_a: Option<(u64, u64)>, of_b| {
         let mut merging = RowMerger::new(both(), Way::Forward, Kind::Strong, b"");

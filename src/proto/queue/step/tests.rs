@@ -30,6 +30,28 @@ fn at(row: &mut Row, now_ms: u64, step: &Step) -> Reply {
     row.apply(step, Tag(now_ms))
 }
 
+fn put(row: &mut Row, now_ms: u64, job: NewJob) {
+    at(row, now_ms, &Step::Put(job));
+}
+
+fn order_all(row: &mut Row, now_ms: u64, command: JobCommand) -> Reply {
+    at(row, now_ms, &Step::Order(command, TargetJobs::All))
+}
+
+/// A row whose only job was put at time 1 and has a single try.
+fn row_with_one_try() -> Row {
+    let mut row = Row::default();
+    put(
+        &mut row,
+        1,
+        NewJob {
+            tries: 1,
+            ..job(b"")
+        },
+    );
+    row
+}
+
 fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
     let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else {
         panic!("{row:?}")
@@ -48,21 +70,21 @@ fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
 #[test]
 fn a_row_and_a_receipt_keep_their_bytes() {
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(job(&[255])));
+    put(&mut row, 1, job(&[255]));
     fail_next(&mut row, 2, "no", false);
     let typed = NewJob {
         content_type: "text/plain".to_owned(),
         name: Some(OpId(0)),
         ..job(b"a")
     };
-    at(
+    put(
         &mut row,
         9000,
-        &Step::Put(NewJob {
+        NewJob {
             delay_ms: 5,
             ttl_ms: Some(90_000),
             ..typed
-        }),
+        },
     );
     row.advance(4);
     row.displaced = 3;
@@ -96,14 +118,14 @@ fn a_row_and_a_receipt_keep_their_bytes() {
 #[test]
 fn the_back_off_doubles_up_to_an_hour() {
     let mut row = Row::default();
-    at(
+    put(
         &mut row,
         0,
-        &Step::Put(NewJob {
+        NewJob {
             tries: 100,
             backoff_ms: 1000,
             ..job(b"")
-        }),
+        },
     );
     for nth in 0..99 {
         let now_ms = row.ready.unwrap();
@@ -143,11 +165,7 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
         let left = row.dead.len();
         assert_eq!(
-            at(
-                &mut row,
-                999,
-                &Step::Order(JobCommand::Retry, TargetJobs::All)
-            ),
+            order_all(&mut row, 999, JobCommand::Retry),
             Reply::Ordered { jobs: 0, left }
         );
     }
@@ -156,15 +174,15 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
 #[test]
 fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
     let mut row = Row::default();
-    at(&mut row, 0, &Step::Put(job(b"leased")));
+    put(&mut row, 0, job(b"leased"));
     at(&mut row, YEAR, &TAKE);
-    at(
+    put(
         &mut row,
         YEAR + 1,
-        &Step::Put(NewJob {
+        NewJob {
             ttl_ms: Some(60_000),
             ..job(b"of unknown age")
-        }),
+        },
     );
     assert_eq!(
         Head::decode(&row.encode().unwrap())
@@ -179,13 +197,13 @@ fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
 #[test]
 fn a_clock_that_was_behind_shortens_no_delay() {
     let mut row = Row::default();
-    at(
+    put(
         &mut row,
         YEAR,
-        &Step::Put(NewJob {
+        NewJob {
             delay_ms: 86_400_000,
             ..job(b"tomorrow")
-        }),
+        },
     );
     assert!(row.advance(0));
     assert!(row.advance(YEAR + 60_000));
@@ -196,39 +214,23 @@ fn a_clock_that_was_behind_shortens_no_delay() {
 fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
     let mut row = Row::default();
     assert!((0..999).any(|now_ms| at(&mut row, now_ms, &Step::Put(job(b""))) == Reply::Full));
-    at(
+    put(
         &mut row,
         5000,
-        &Step::Put(NewJob {
+        NewJob {
             since_ms: Some(0),
             ttl_ms: Some(3000),
             ..job(b"late")
-        }),
+        },
     );
-    at(
-        &mut row,
-        6000,
-        &Step::Order(JobCommand::Cancel, TargetJobs::All),
-    );
-    at(
-        &mut row,
-        6000,
-        &Step::Order(JobCommand::Retry, TargetJobs::All),
-    );
+    order_all(&mut row, 6000, JobCommand::Cancel);
+    order_all(&mut row, 6000, JobCommand::Retry);
     assert_eq!(row.due, Some(9000));
 }
 
 #[test]
 fn a_release_gives_the_try_back_once() {
-    let mut row = Row::default();
-    at(
-        &mut row,
-        1,
-        &Step::Put(NewJob {
-            tries: 1,
-            ..job(b"")
-        }),
-    );
+    let mut row = row_with_one_try();
     at(&mut row, 2, &TAKE);
     let release = Step::Report {
         job: Tag(1),
@@ -247,15 +249,7 @@ fn a_release_gives_the_try_back_once() {
 
 #[test]
 fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
-    let mut row = Row::default();
-    at(
-        &mut row,
-        1,
-        &Step::Put(NewJob {
-            tries: 1,
-            ..job(b"")
-        }),
-    );
+    let mut row = row_with_one_try();
     let undo = TAKE.release(&at(&mut row, 2, &TAKE)).unwrap();
 
     let mut advanced = row.clone();
@@ -294,7 +288,7 @@ fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
 #[test]
 fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
     let mut row = Row::default();
-    at(&mut row, 1, &Step::Put(job(b"")));
+    put(&mut row, 1, job(b""));
     fail_next(&mut row, 2, "", false);
     let copy = archive::row_of(row.dead[0].clone()).dead.remove(0);
     assert_eq!(
@@ -328,15 +322,7 @@ fn each_reserve_makes_a_full_group_longer() {
 
 #[test]
 fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
-    let mut row = Row::default();
-    at(
-        &mut row,
-        1,
-        &Step::Put(NewJob {
-            tries: 1,
-            ..job(b"")
-        }),
-    );
+    let mut row = row_with_one_try();
     for now_ms in [1000, 2000] {
         std::assert_matches!(
             at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }),
@@ -361,14 +347,14 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
 #[test]
 fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
     let mut fresh = Row::default();
-    at(
+    put(
         &mut fresh,
         YEAR,
-        &Step::Put(NewJob {
+        NewJob {
             ttl_ms: Some(60_000),
             tries: 1,
             ..job(b"")
-        }),
+        },
     );
 
     // The wrong clock is a year behind, and then a year ahead. By the second the job has expired,
@@ -388,7 +374,7 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
 #[test]
 fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
     let mut row = Row::default();
-    at(&mut row, YEAR, &Step::Put(job(b"")));
+    put(&mut row, YEAR, job(b""));
     row.advance_to(ClusterTime {
         now_ms: 0,
         doubt_ms: YEAR,
@@ -417,15 +403,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
     progress.add(Tag(7), "42");
     progress.add(Tag(8), &"x".repeat(32 << 10));
 
-    let mut row = Row::default();
-    at(
-        &mut row,
-        1,
-        &Step::Put(NewJob {
-            tries: 1,
-            ..job(b"")
-        }),
-    );
+    let mut row = row_with_one_try();
     at(&mut row, 2, &TAKE);
     at(
         &mut row,
@@ -444,11 +422,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
 
     let mut row = Row::decode(stored.as_bytes()).unwrap();
     assert_eq!(
-        at(
-            &mut row,
-            YEAR,
-            &Step::Order(JobCommand::Retry, TargetJobs::All)
-        ),
+        order_all(&mut row, YEAR, JobCommand::Retry),
         Reply::Ordered { jobs: 1, left: 0 }
     );
     std::assert_matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress);
@@ -458,7 +432,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
 fn a_group_goes_behind_the_others_after_each_job() {
     let mut row = Row::default();
     for now_ms in [1, 2] {
-        at(&mut row, now_ms, &Step::Put(job(b"")));
+        put(&mut row, now_ms, job(b""));
     }
     let Reply::Taken(LeasedJob { job, take, .. }) = at(&mut row, 50, &TAKE) else {
         panic!("{row:?}")

@@ -4,8 +4,7 @@ use super::*;
 
 #[test]
 fn a_report_reaches_every_node() {
-    let mut world = World::new(5, 61);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(5, 61);
     let disk = DiskNews {
         free: 5,
         total: 9,
@@ -16,10 +15,7 @@ fn a_report_reaches_every_node() {
         bytes_per_s: 7,
         eta_s: Some(3),
     };
-    let release = "1.2.0".into();
-    let serving = Serving::Yes;
-    let load = 3;
-    let requests_per_s = 11;
+
     let digests = Some(Digests {
         applied: 9,
         control: 1 << 60,
@@ -27,26 +23,21 @@ fn a_report_reaches_every_node() {
         heals_s: Some(9),
         ..Digests::default()
     });
-    let layout = 7;
-    let applied = 9;
-    let durable_positions = None;
+
     let wall_ms = 1_700_000_000_000;
-    let digests_and_clock = News {
-        digests,
-        wall_ms,
-        durable_positions,
-        ..News::default()
-    };
     let news = News {
-        serving,
-        release,
-        layout,
-        applied,
-        load,
-        requests_per_s,
+        serving: Serving::Yes,
+        release: "1.2.0".into(),
+        layout: 7,
+        applied: 9,
+        load: 3,
+        requests_per_s: 11,
         disk,
         handoff,
-        ..digests_and_clock
+        durable_positions: None,
+        digests,
+        wall_ms,
+        ..News::default()
     };
     let report_left_ms = world.now;
     world.on(NodeId(4), |member, now| {
@@ -98,8 +89,7 @@ fn a_report_reaches_every_node() {
 #[test]
 fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
     const EPOCH_MS: u64 = 1_700_000_000_000;
-    let mut world = World::new(3, 5);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 5);
     let report = |world: &mut World, applied, offset_ms: u64| {
         let sent = world.sent;
         let news = |now| News {
@@ -110,15 +100,7 @@ fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
         world.on(NodeId(3), |member, now| member.set_report(news(now), now));
         world.sent > sent
     };
-    let seen = |world: &World| {
-        world.nodes[&NodeId(1)]
-            .member
-            .as_ref()
-            .unwrap()
-            .seen(NodeId(3))
-            .unwrap()
-            .clone()
-    };
+    let seen = |world: &World| world.member(1).seen(NodeId(3)).unwrap().clone();
 
     assert!(report(&mut world, 0, 0), "the first reading");
     for applied in 1..20 {
@@ -134,8 +116,7 @@ fn a_clock_report_is_current_when_it_is_sent_and_only_a_step_is_sent_at_once() {
 
 #[test]
 fn a_change_of_alarms_is_sent_at_once() {
-    let mut world = World::new(3, 5);
-    world.until(20_000, World::all_up);
+    let mut world = World::formed(3, 5);
 
     let sent = world.sent;
     let news = News {

@@ -8,6 +8,7 @@ use proptest::test_runner::Config;
 use proptest::{prop_assert, prop_assert_eq, proptest};
 
 use crate::cluster::ring::claim::claim;
+use crate::cluster::ring::fixtures::candidate;
 use crate::cluster::ring::layout::Candidate;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
@@ -17,16 +18,16 @@ type Nodes = BTreeMap<NodeId, Candidate>;
 type Lists = Vec<Vec<NodeId>>;
 
 fn nodes(given: &[(u64, u64, u32)]) -> Nodes {
-    let candidate = |&(id, zone, weight)| {
+    let entry = |&(id, zone, weight)| {
         (
             NodeId(id),
             Candidate {
-                zone: format!("z{zone}"),
                 weight,
+                ..candidate(zone)
             },
         )
     };
-    given.iter().map(candidate).collect()
+    given.iter().map(entry).collect()
 }
 
 /// So many of equal weight, each its own zone.
@@ -188,13 +189,7 @@ fn a_replaced_node_hands_its_places_to_the_new_one() {
     let lists = claim(&nodes, &[]);
     let own = counts(&lists, 3)[&NodeId(4)];
     nodes.remove(&NodeId(4));
-    nodes.insert(
-        NodeId(7),
-        Candidate {
-            zone: "z4".to_owned(),
-            weight: 1,
-        },
-    );
+    nodes.insert(NodeId(7), candidate(4));
     assert_eq!(moved(&lists, &again(&nodes, &lists), 3), own);
 }
 
@@ -215,7 +210,7 @@ proptest! {
     #[test]
     fn lists_are_whole_and_their_zones_apart_whatever_was_before(from in cluster(), to in cluster()) {
         let from = nodes(&from);
-let to = nodes(&to);
+        let to = nodes(&to);
         let before = claim(&from, &[]);
         assert_whole(&from, &before);
         assert_apart(&from, &before);
@@ -253,7 +248,7 @@ let to = nodes(&to);
         grown.insert(NodeId(99), Candidate { zone: format!("z{zone}"), weight });
         let joined = again(&grown, &lists);
         let own = counts(&joined, 3).get(&NodeId(99)).copied().unwrap_or_default();
-let lost = moved(&lists, &joined, 3);
+        let lost = moved(&lists, &joined, 3);
         let zones = |nodes: &Nodes| {
             nodes.values().filter(|node| node.weight > 0).map(|node| node.zone.clone()).collect::<BTreeSet<_>>().len()
         };

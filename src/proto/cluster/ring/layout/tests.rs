@@ -1,23 +1,9 @@
 //! What a request asks of a partition.
 
-use crate::cluster::ring::layout::{Assignment, Candidate, Layout, List, Next};
+use crate::cluster::ring::fixtures::{first, list, nodes, numbers};
+use crate::cluster::ring::layout::{Assignment, Layout, Next};
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers, Old};
 use ringfort_base::id::{NodeId, PartitionId};
-
-fn nodes(ids: &[u64]) -> Vec<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
-}
-
-fn list(since: u64, owners: &[u64], synced: &[u64]) -> List {
-    List {
-        synced: nodes(synced),
-        ..List::new(since, nodes(owners))
-    }
-}
-
-fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
-    Numbers { n, r, w }.into()
-}
 
 fn writes(assignment: &Assignment, numbers: BucketNumbers) -> Vec<(Vec<NodeId>, usize)> {
     assignment
@@ -33,13 +19,7 @@ fn reads(assignment: &Assignment, numbers: BucketNumbers) -> (Vec<NodeId>, usize
 
 #[test]
 fn a_cluster_of_one_answers_alone() {
-    let layout = Layout::first(
-        NodeId(1),
-        Candidate {
-            zone: "a".to_owned(),
-            weight: 1,
-        },
-    );
+    let layout = first();
     assert_eq!(layout.assignments().count(), 256);
     for (_, assignment) in layout.assignments() {
         assert_eq!(writes(assignment, numbers(3, 2, 2)), [(nodes(&[1]), 1)]);
@@ -112,13 +92,7 @@ fn in_a_transition_writes_need_both_lists_and_reads_one() {
 
 #[test]
 fn the_stored_form_is_small_and_has_an_entry_for_every_partition() {
-    let mut layout = Layout::first(
-        NodeId(1),
-        Candidate {
-            zone: "a".to_owned(),
-            weight: 1,
-        },
-    );
+    let mut layout = first();
     for partition in PartitionId::all() {
         layout.assignments.at_mut(partition).now = list(
             300,

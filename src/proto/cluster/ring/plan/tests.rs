@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cluster::ring::fixtures::{candidate, first};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
 use crate::cluster::ring::plan::{Held, Plan};
@@ -10,27 +11,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 
 fn candidates(ids: &[u64]) -> BTreeMap<NodeId, Candidate> {
-    ids.iter()
-        .map(|&id| {
-            (
-                NodeId(id),
-                Candidate {
-                    zone: format!("z{id}"),
-                    weight: 1,
-                },
-            )
-        })
-        .collect()
-}
-
-fn first() -> Layout {
-    Layout::first(
-        NodeId(1),
-        Candidate {
-            zone: "z1".to_owned(),
-            weight: 1,
-        },
-    )
+    ids.iter().map(|&id| (NodeId(id), candidate(id))).collect()
 }
 
 /// Everybody adopts and syncs until nothing is left to do.

@@ -2,35 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::layout::{Candidate, Layout, List, Next};
-use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use crate::cluster::ring::fixtures::{candidate, first, list, nodes, numbers};
+use crate::cluster::ring::layout::{Layout, Next};
+use crate::cluster::ring::numbers::BucketNumbers;
 use crate::cluster::ring::survives::{Margins, Part, survives};
 use ringfort_base::id::{NodeId, PartitionId};
 
-fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
-    Numbers { n, r, w }.into()
-}
-
-fn nodes(ids: &[u64]) -> Vec<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
-}
-
-fn list(since: u64, owners: &[u64], synced: &[u64]) -> List {
-    List {
-        synced: nodes(synced),
-        ..List::new(since, nodes(owners))
-    }
-}
-
 /// Six nodes, two in each of three zones, and these lists at rest.
 fn layout(owners: &[u64]) -> Layout {
-    let candidate = |id: u64| Candidate {
-        zone: format!("z{}", id % 3),
-        weight: 1,
-    };
-    let mut layout = Layout::first(NodeId(1), candidate(1));
+    let mut layout = first();
     layout.nodes = (1..=6)
-        .map(|id| (NodeId(id), candidate(id)))
+        .map(|id| (NodeId(id), candidate(id % 3)))
         .collect::<BTreeMap<_, _>>();
     let mut synced = owners.to_vec();
     synced.sort_unstable();

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
+use crate::cluster::ring::fixtures::{candidate, first, nodes, numbers};
+use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
 use crate::cluster::ring::plan::Plan;
 use crate::cluster::ring::transition::Refused;
@@ -11,21 +12,6 @@ use ringfort_base::limits::PARTITIONS;
 
 /// The partition that is looked at: all are treated alike.
 const P: PartitionId = PartitionId(7);
-
-fn nodes(ids: &[u64]) -> Vec<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
-}
-
-fn candidate(id: u64) -> Candidate {
-    Candidate {
-        zone: format!("z{id}"),
-        weight: 1,
-    }
-}
-
-fn first() -> Layout {
-    Layout::first(NodeId(1), candidate(1))
-}
 
 /// A plan that gives these owners to every partition.
 fn plan(layout: &Layout, owners: &[u64]) -> Plan {
@@ -40,10 +26,6 @@ fn plan(layout: &Layout, owners: &[u64]) -> Plan {
     }
 }
 
-fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
-    Numbers { n, r, w }.into()
-}
-
 /// Nodes say that they know the present version.
 fn adopt(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
     let version = layout.version;
@@ -52,14 +34,16 @@ fn adopt(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
     }
 }
 
-/// A node is synced in the target of every partition.
-fn sync(layout: &mut Layout, id: u64, numbers: &[BucketNumbers]) {
-    let synced: Vec<_> = layout
-        .assignments()
-        .map(|(partition, assignment)| (partition, assignment.target().since))
-        .collect();
-    let version = layout.version;
-    layout.report(NodeId(id), version, &synced, numbers);
+/// One node after the other reports that it is synced in the target of every partition.
+fn sync(layout: &mut Layout, ids: &[u64], numbers: &[BucketNumbers]) {
+    for id in ids {
+        let synced: Vec<_> = layout
+            .assignments()
+            .map(|(partition, assignment)| (partition, assignment.target().since))
+            .collect();
+        let version = layout.version;
+        layout.report(NodeId(*id), version, &synced, numbers);
+    }
 }
 
 fn phase(layout: &Layout) -> &'static str {
@@ -70,8 +54,8 @@ fn phase(layout: &Layout) -> &'static str {
     }
 }
 
-fn counted(assignment: &Assignment, numbers: BucketNumbers) -> Vec<NodeId> {
-    assignment.reads(numbers).owners.into_owned()
+fn counted(layout: &Layout, numbers: BucketNumbers) -> Vec<NodeId> {
+    layout.assignment(P).reads(numbers).owners.into_owned()
 }
 
 /// A layout at rest with these owners, all synced.
@@ -79,13 +63,9 @@ fn rest(owners: &[u64], numbers: &[BucketNumbers]) -> Layout {
     let mut layout = first();
     layout.commit(plan(&layout, owners), numbers).unwrap();
     adopt(&mut layout, &[1], numbers);
-    for id in owners {
-        sync(&mut layout, *id, numbers);
-    }
+    sync(&mut layout, owners, numbers);
     adopt(&mut layout, &[1], numbers);
-    for id in owners {
-        sync(&mut layout, *id, numbers);
-    }
+    sync(&mut layout, owners, numbers);
     assert!(layout.is_at_rest());
     layout
 }
@@ -99,16 +79,16 @@ fn one_grows_to_three_in_phases() {
         (phase(&layout), layout.version, layout.assignment(P).epoch),
         ("Both", 2, 2)
     );
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[1]));
+    assert_eq!(counted(&layout, three[0]), nodes(&[1]));
     adopt(&mut layout, &[1, 2, 3], &three);
-    sync(&mut layout, 2, &three);
+    sync(&mut layout, &[2], &three);
     assert_eq!(phase(&layout), "Both", "R is 2");
-    sync(&mut layout, 1, &three);
+    sync(&mut layout, &[1], &three);
     assert_eq!(
         (phase(&layout), layout.version, layout.assignment(P).epoch),
         ("ReadNext", 3, 3)
     );
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[1, 2]));
+    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2]));
     adopt(&mut layout, &[2, 3], &three);
     assert_eq!(
         phase(&layout),
@@ -122,8 +102,8 @@ fn one_grows_to_three_in_phases() {
     );
     assert_eq!(layout.assignment(P).now.owners, nodes(&[1, 2, 3]));
     // The third may join the reads later.
-    sync(&mut layout, 3, &three);
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[1, 2, 3]));
+    sync(&mut layout, &[3], &three);
+    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2, 3]));
     assert_eq!((layout.version, layout.is_at_rest()), (4, true));
 }
 
@@ -155,7 +135,7 @@ fn a_target_is_replaced_until_it_is_read_and_back_is_a_way_too() {
     layout.commit(plan(&layout, &[1, 2, 4]), &three).unwrap();
     assert_eq!(layout.commit(stale, &three), Err(Refused::Stale));
     adopt(&mut layout, &[1, 2, 3, 4], &three);
-    sync(&mut layout, 4, &three);
+    sync(&mut layout, &[4], &three);
     layout.commit(plan(&layout, &[1, 2, 5]), &three).unwrap();
     let assignment = layout.assignment(P);
     assert!(
@@ -178,8 +158,8 @@ fn a_target_is_replaced_until_it_is_read_and_back_is_a_way_too() {
 
     layout.commit(plan(&layout, &[1, 2, 4]), &three).unwrap();
     adopt(&mut layout, &[1, 2, 3, 4], &three);
-    sync(&mut layout, 4, &three);
-    sync(&mut layout, 1, &three);
+    sync(&mut layout, &[4], &three);
+    sync(&mut layout, &[1], &three);
     assert_eq!(phase(&layout), "ReadNext");
     let before = layout.clone();
     assert_eq!(
@@ -214,15 +194,13 @@ fn every_bucket_counts_with_its_own_numbers() {
         .commit(plan(&layout, &[1, 2, 6, 4, 5]), &buckets)
         .unwrap();
     adopt(&mut layout, &[1, 2, 3, 4, 5, 6], &buckets);
-    for id in [4, 5, 1] {
-        sync(&mut layout, id, &buckets);
-    }
+    sync(&mut layout, &[4, 5, 1], &buckets);
     assert_eq!(
         phase(&layout),
         "Both",
         "3 of 5, but of the first three only one"
     );
-    sync(&mut layout, 6, &buckets);
+    sync(&mut layout, &[6], &buckets);
     assert_eq!(phase(&layout), "ReadNext");
     // Who can still answer an old read: of 1, 2, 3 less than two, of 1 to 5 less than three.
     adopt(&mut layout, &[1, 2], &buckets);
@@ -266,9 +244,7 @@ fn an_owner_that_comes_late_merges_one_that_is_synced() {
     let mut layout = first();
     layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
     let early = layout.assignment(P).sources(NodeId(3), &three);
-    for id in [1, 2] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[1, 2], &three);
     adopt(&mut layout, &[1], &three);
     assert_eq!(phase(&layout), "Rest");
     // What it merged before was for this list from the old one; 1 and 2 were not synced in it then.
@@ -298,9 +274,7 @@ fn a_new_bucket_with_one_copy_does_not_keep_a_late_owner_unsynced() {
     let three = [numbers(3, 2, 2)];
     let mut layout = first();
     layout.commit(plan(&layout, &[3, 1, 2]), &three).unwrap();
-    for id in [1, 2] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[1, 2], &three);
     adopt(&mut layout, &[1], &three);
     assert_eq!(phase(&layout), "Rest");
     let late = layout
@@ -316,15 +290,13 @@ fn a_node_forgets_what_is_not_its_own_once_all_owners_have_it() {
     let mut layout = rest(&[1, 2, 3], &three);
     layout.commit(plan(&layout, &[4, 2, 3, 1]), &three).unwrap();
     let forgets = |layout: &Layout, id| layout.may_forget(NodeId(id), P, three[0]);
-    for id in [2, 3] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[2, 3], &three);
     assert_eq!(phase(&layout), "ReadNext");
     assert!(!forgets(&layout, 1));
     adopt(&mut layout, &[1, 2, 3], &three);
     assert_eq!(phase(&layout), "Rest");
     assert!(!forgets(&layout, 1), "4 may yet want it");
-    sync(&mut layout, 4, &three);
+    sync(&mut layout, &[4], &three);
     assert!(
         forgets(&layout, 1),
         "also though it is in the list, as the fourth of three"
@@ -356,7 +328,7 @@ fn numbers_change_like_owners_and_both_hold_until_then() {
         (2, false)
     );
     assert_eq!(layout.change_numbers(bucket, to), Err(Refused::Changing));
-    sync(&mut layout, 3, &[bucket]);
+    sync(&mut layout, &[3], &[bucket]);
     assert_eq!(
         (phase(&layout), layout.assignment(P).reads(bucket).need),
         ("ReadNext", 1)
@@ -371,9 +343,7 @@ fn a_plan_amid_a_change_of_numbers_keeps_to_each_list_its_numbers() {
     let to = Numbers { n: 3, r: 3, w: 1 };
     let mut layout = rest(&[1, 2, 3], &[from]);
     let bucket = layout.change_numbers(from, to).unwrap();
-    for id in [1, 2, 3] {
-        sync(&mut layout, id, &[bucket]);
-    }
+    sync(&mut layout, &[1, 2, 3], &[bucket]);
     adopt(&mut layout, &[1, 2, 3], &[bucket]);
     assert_eq!(phase(&layout), "Rest");
     // Not dropped yet; the partition is at rest under the new numbers, and its list goes on with
@@ -419,9 +389,7 @@ fn a_list_that_old_numbers_still_hold_on_gets_no_tail_that_they_would_count() {
     mixed.lists[usize::from(P.0)] = nodes(&[1, 2, 3]);
     layout.commit(mixed, &[from]).unwrap();
     for _ in 0..2 {
-        for id in 1..=5 {
-            sync(&mut layout, id, &[from]);
-        }
+        sync(&mut layout, &[1, 2, 3, 4, 5], &[from]);
     }
     assert!(layout.is_at_rest());
     let bucket = layout
@@ -451,9 +419,7 @@ fn a_bucket_that_goes_is_waited_for_no_more() {
     let buckets = [numbers(3, 2, 2), numbers(3, 3, 1)];
     let mut layout = rest(&[1, 2, 3], &buckets);
     layout.commit(plan(&layout, &[1, 2, 4]), &buckets).unwrap();
-    for id in [1, 4] {
-        sync(&mut layout, id, &buckets);
-    }
+    sync(&mut layout, &[1, 4], &buckets);
     assert_eq!(phase(&layout), "Both");
     assert!(layout.advance(&buckets[..1]));
     assert_eq!(phase(&layout), "ReadNext");
@@ -508,19 +474,17 @@ fn the_gone_are_struck_only_where_nothing_goes_on_without_them() {
         ),
         (version, epoch, false)
     );
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[2, 3]));
+    assert_eq!(counted(&layout, three[0]), nodes(&[2, 3]));
     assert_eq!(layout.force(&gone(&[1, 2]), &three).len(), PARTITIONS);
     assert_eq!(layout.assignment(P).epoch, layout.version);
     // What the last one holds is taken over by the next list before that is read.
     assert_eq!(
-        (phase(&layout), counted(layout.assignment(P), three[0])),
+        (phase(&layout), counted(&layout, three[0])),
         ("Both", nodes(&[3]))
     );
     let sources = layout.assignment(P).sources(NodeId(4), &three);
     assert!(sources[0].enough(&nodes(&[3]).into_iter().collect()));
-    for id in [3, 4] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[3, 4], &three);
     adopt(&mut layout, &[3], &three);
     assert_eq!(
         (phase(&layout), layout.assignment(P).now.struck),
@@ -541,16 +505,14 @@ fn where_nobody_is_left_the_next_owners_go_on_with_what_all_of_them_hold() {
         (phase(&layout), layout.assignment(P).reads(three[0]).need),
         ("Both", 3)
     );
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[4, 5, 6]));
+    assert_eq!(counted(&layout, three[0]), nodes(&[4, 5, 6]));
     let sources = layout.assignment(P).sources(NodeId(4), &three);
     assert!(sources[0].enough(&nodes(&[4, 5, 6]).into_iter().collect()));
     assert!(!sources[0].enough(&nodes(&[4, 5]).into_iter().collect()));
-    for id in [4, 5] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[4, 5], &three);
     adopt(&mut layout, &[4, 5, 6], &three);
     assert_eq!(
-        (phase(&layout), counted(layout.assignment(P), three[0])),
+        (phase(&layout), counted(&layout, three[0])),
         ("Rest", nodes(&[4, 5]))
     );
     assert!(layout.leaving.is_empty());
@@ -558,13 +520,11 @@ fn where_nobody_is_left_the_next_owners_go_on_with_what_all_of_them_hold() {
     // Where the old ones can only not say that they heard of the reads, nothing is lost.
     let mut layout = rest(&[1, 2, 3], &three);
     layout.commit(plan(&layout, &[4, 5, 6]), &three).unwrap();
-    for id in [4, 5] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[4, 5], &three);
     assert_eq!(phase(&layout), "ReadNext");
     layout.force(&gone, &three);
     assert_eq!(
-        (phase(&layout), counted(layout.assignment(P), three[0])),
+        (phase(&layout), counted(&layout, three[0])),
         ("Rest", nodes(&[4, 5]))
     );
 
@@ -576,7 +536,7 @@ fn where_nobody_is_left_the_next_owners_go_on_with_what_all_of_them_hold() {
         []
     );
     assert_eq!(
-        (phase(&layout), counted(layout.assignment(P), three[0])),
+        (phase(&layout), counted(&layout, three[0])),
         ("Both", vec![])
     );
 }
@@ -586,13 +546,11 @@ fn a_next_list_that_was_read_and_cannot_be_any_more_is_given_up_for_another() {
     let three = [numbers(3, 2, 2)];
     let mut layout = rest(&[1, 2, 3], &three);
     layout.commit(plan(&layout, &[4, 5, 1]), &three).unwrap();
-    for id in [4, 5] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[4, 5], &three);
     assert_eq!(phase(&layout), "ReadNext");
     layout.force(&nodes(&[4, 5]).into_iter().collect(), &three);
     assert_eq!(
-        (phase(&layout), counted(layout.assignment(P), three[0])),
+        (phase(&layout), counted(&layout, three[0])),
         ("Both", nodes(&[1, 2, 3]))
     );
     layout.commit(plan(&layout, &[1, 2, 3]), &three).unwrap();
@@ -607,15 +565,12 @@ fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
     let before = layout.version;
     layout.lost(NodeId(2));
     assert_eq!(
-        (
-            layout.assignment(P).epoch,
-            counted(layout.assignment(P), three[0])
-        ),
+        (layout.assignment(P).epoch, counted(&layout, three[0])),
         (before + 1, nodes(&[1, 3]))
     );
     layout.report(NodeId(2), before, &[(P, since)], &three);
     assert_eq!(
-        counted(layout.assignment(P), three[0]),
+        counted(&layout, three[0]),
         nodes(&[1, 3]),
         "it said so before it lost them"
     );
@@ -630,7 +585,7 @@ fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
         (since, before + 1, nodes(&[1, 3]), 2)
     );
     layout.report(NodeId(2), before + 1, &[(P, since)], &three);
-    assert_eq!(counted(layout.assignment(P), three[0]), nodes(&[1, 2, 3]));
+    assert_eq!(counted(&layout, three[0]), nodes(&[1, 2, 3]));
     // Where nobody has anything any more, it takes an operator to go on with what there is.
     for id in [1, 2, 3] {
         layout.lost(NodeId(id));
@@ -640,9 +595,7 @@ fn a_node_that_lost_its_data_counts_for_nothing_until_it_has_them_again() {
         (phase(&layout), layout.assignment(P).reads(three[0]).need),
         ("Both", 3)
     );
-    for id in [1, 2] {
-        sync(&mut layout, id, &three);
-    }
+    sync(&mut layout, &[1, 2], &three);
     adopt(&mut layout, &[1, 2, 3], &three);
     assert_eq!(
         (phase(&layout), layout.assignment(P).reads(three[0]).need),

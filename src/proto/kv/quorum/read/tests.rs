@@ -4,20 +4,14 @@ use std::sync::Arc;
 
 use super::{Answer, Effect, Fanout, HEDGE_MS, Input, Read};
 use crate::kv::bucket::Kind;
-use crate::kv::causal::{Actor, Context, Dot};
+use crate::kv::causal::Context;
+use crate::kv::fixtures::{dot, rule};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
 use crate::kv::quorum::Quorum;
 use ringfort_base::codec::Blob;
-use ringfort_base::id::{Incarnation, NodeId};
+use ringfort_base::id::NodeId;
 
 const DEADLINE: u64 = 2_000;
-
-fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
-    Quorum {
-        owners: owners.into_iter().map(NodeId).collect(),
-        need,
-    }
-}
 
 fn begun(read: Quorum, settle: Vec<Quorum>) -> Read {
     Read::new(Kind::Siblings, read, settle, Fanout::All, 0, DEADLINE)
@@ -30,13 +24,7 @@ fn usual() -> Read {
 
 /// One value by this node.
 fn value(node: u64) -> Arc<Object> {
-    let dot = Dot {
-        actor: Actor {
-            node: NodeId(node),
-            incarnation: Incarnation(7),
-        },
-        counter: 1,
-    };
+    let dot = dot(node, 1);
     let mut context = Context::new();
     context.add_run(dot);
     let content = Content::Value {
@@ -71,6 +59,14 @@ fn digest(of: &Arc<Object>) -> Input {
     Input::Digest(Some(of.context.clone()))
 }
 
+fn write_back(to: u64, object: &Arc<Object>) -> Effect {
+    Effect::WriteBack {
+        to: NodeId(to),
+        object: Arc::clone(object),
+        round: 1,
+    }
+}
+
 #[test]
 fn one_owner_is_asked_for_the_object_the_others_in_short_and_r_that_agree_are_enough() {
     let mut read = usual();
@@ -86,14 +82,7 @@ fn one_owner_is_asked_for_the_object_the_others_in_short_and_r_that_agree_are_en
     assert_eq!(effects(&mut read), [found(&value)]);
     // Whoever is behind is brought up to date afterwards.
     read.handle(NodeId(2), Input::Digest(None), 3);
-    assert_eq!(
-        effects(&mut read),
-        [Effect::WriteBack {
-            to: NodeId(2),
-            object: value,
-            round: 1
-        }]
-    );
+    assert_eq!(effects(&mut read), [write_back(2, &value)]);
     assert!(read.is_done());
 }
 
@@ -115,12 +104,11 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
     read.handle(NodeId(2), digest(&value), 1);
     assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(2) }]);
     read.handle(NodeId(2), object(&value), 2);
-    let back = |to| Effect::WriteBack {
-        to: NodeId(to),
-        object: Arc::clone(&value),
-        round: 1,
-    };
-    assert_eq!(effects(&mut read), [back(1), back(3)]);
+
+    assert_eq!(
+        effects(&mut read),
+        [write_back(1, &value), write_back(3, &value)]
+    );
     read.handle(NodeId(1), Input::Held { round: 1 }, 3);
     assert_eq!(effects(&mut read), [found(&value)]);
 }
@@ -207,14 +195,7 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_reported() {
     read.handle(NodeId(3), Input::Refused, 1);
     read.handle(NodeId(1), object(&value), 1);
     read.handle(NodeId(2), Input::Digest(None), 1);
-    assert_eq!(
-        effects(&mut read),
-        [Effect::WriteBack {
-            to: NodeId(2),
-            object: Arc::clone(&value),
-            round: 1
-        }]
-    );
+    assert_eq!(effects(&mut read), [write_back(2, &value)]);
     read.handle_timeout(DEADLINE);
     assert_eq!(effects(&mut read), [Effect::Answer(Answer::NotSettled)]);
 }

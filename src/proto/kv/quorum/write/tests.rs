@@ -7,34 +7,14 @@ use proptest::prelude::any;
 use proptest::proptest;
 
 use super::{Answer, Effect, Input, QUORUM_WAIT_MS, SILENT_MS, Write};
-use crate::kv::causal::{Actor, Dot};
+use crate::kv::causal::Dot;
+use crate::kv::fixtures::{dot, rule};
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Quorum;
-use ringfort_base::id::{Incarnation, NodeId};
+use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 
 const DEADLINE: u64 = 5_000;
-
-fn nodes(ids: impl IntoIterator<Item = u64>) -> Vec<NodeId> {
-    ids.into_iter().map(NodeId).collect()
-}
-
-fn rule(owners: impl IntoIterator<Item = u64>, need: usize) -> Quorum {
-    Quorum {
-        owners: nodes(owners),
-        need,
-    }
-}
-
-fn dot(node: u64, counter: u64) -> Dot {
-    Dot {
-        actor: Actor {
-            node: NodeId(node),
-            incarnation: Incarnation(7),
-        },
-        counter,
-    }
-}
 
 fn begun(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
     Write::new(
@@ -45,6 +25,13 @@ fn begun(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
         0,
         DEADLINE,
     )
+}
+
+/// A write whose first requests have left.
+fn sent(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
+    let mut write = begun(rules, wins);
+    let _asked = effects(&mut write);
+    write
 }
 
 fn effects(write: &mut Write) -> Vec<Effect> {
@@ -62,10 +49,25 @@ fn asked(effects: &[Effect]) -> Vec<u64> {
     effects.iter().filter_map(to).collect()
 }
 
-const HELD: Input = Input::Held {
-    round: 0,
-    top: None,
-};
+const fn held(round: u32, top: Option<(Stamp, Dot)>) -> Input {
+    Input::Held { round, top }
+}
+
+const HELD: Input = held(0, None);
+
+fn hint(to: u64) -> Effect {
+    Effect::Hint { to: NodeId(to) }
+}
+
+fn ok(acked_by: &[u64]) -> Effect {
+    let acked_by = acked_by.iter().copied().map(NodeId).collect();
+    Effect::Answer(Answer::Ok { acked_by })
+}
+
+fn unknown(acked_by: &[u64]) -> Effect {
+    let acked_by = acked_by.iter().copied().map(NodeId).collect();
+    Effect::Answer(Answer::Unknown { acked_by })
+}
 
 #[test]
 fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
@@ -74,12 +76,7 @@ fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
     write.handle(NodeId(1), HELD, 1);
     assert_eq!(effects(&mut write), [], "one is not enough");
     write.handle(NodeId(3), HELD, 2);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 3])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
     assert!(!write.is_done(), "the third may still answer");
     write.handle(NodeId(2), HELD, 3);
     assert!(write.is_done());
@@ -88,32 +85,21 @@ fn everyone_is_asked_at_once_and_w_of_them_are_enough() {
 
 #[test]
 fn a_silent_owner_gets_a_hint_and_does_not_count() {
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
     let _answered = effects(&mut write);
     assert_eq!(write.poll_timeout(), Some(SILENT_MS));
     write.handle_timeout(SILENT_MS);
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(3) }]);
+    assert_eq!(effects(&mut write), [hint(3)]);
     assert!(write.is_done());
     // And hints make no ack: with two silent ones nobody is told `ok`.
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Refused, 1);
     write.handle(NodeId(3), Input::Refused, 1);
-    let unknown = Answer::Unknown {
-        acked_by: nodes([1]),
-    };
-    assert_eq!(
-        effects(&mut write),
-        [
-            Effect::Hint { to: NodeId(2) },
-            Effect::Hint { to: NodeId(3) },
-            Effect::Answer(unknown)
-        ]
-    );
+
+    assert_eq!(effects(&mut write), [hint(2), hint(3), unknown(&[1])]);
 }
 
 #[test]
@@ -125,38 +111,26 @@ fn a_transition_needs_enough_of_both_lists_and_an_owner_in_both_counts_in_both()
     assert_eq!(effects(&mut write), [], "none of the next list");
     write.handle(NodeId(3), HELD, 1);
     write.handle(NodeId(4), HELD, 1);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 2, 3, 4])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 2, 3, 4])]);
 }
 
 #[test]
 fn a_stale_write_begins_again_under_the_newer_rules_and_keeps_what_is_held() {
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Stale, 1);
     assert_eq!(effects(&mut write), [Effect::Refresh]);
     write.restart(vec![rule([1, 4, 5], 2)], Arc::default(), 2);
     assert_eq!(asked(&effects(&mut write)), [4, 5]);
     write.handle(NodeId(4), HELD, 3);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 4])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 4])]);
 }
 
 #[test]
 fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answered() {
     // The cluster grows from node 2 to three nodes, and node 2 has the next layout first.
     let waiting = || {
-        let mut write = begun(vec![rule([2], 1), rule(1..=3, 2)], None);
-        let _asked = effects(&mut write);
+        let mut write = sent(vec![rule([2], 1), rule(1..=3, 2)], None);
         write.handle(NodeId(2), Input::Stale, 1);
         write.handle(NodeId(1), HELD, 2);
         write.handle(NodeId(3), HELD, 2);
@@ -167,31 +141,19 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(asked(&effects(&mut write)), [2, 3]);
     write.handle(NodeId(2), HELD, 4);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 2])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 2])]);
 
     let mut write = waiting();
     write.handle_timeout(QUORUM_WAIT_MS);
     assert_eq!(effects(&mut write), []);
     write.handle_timeout(DEADLINE);
-    let answer = Effect::Answer(Answer::Unknown {
-        acked_by: nodes([1, 3]),
-    });
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Hint { to: NodeId(2) }, answer]
-    );
+    assert_eq!(effects(&mut write), [hint(2), unknown(&[1, 3])]);
     assert!(write.is_done());
 }
 
 #[test]
 fn an_owner_that_held_it_in_an_older_epoch_is_asked_again() {
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), HELD, 1);
     write.handle(NodeId(2), Input::Stale, 1);
     let _refresh = effects(&mut write);
@@ -205,15 +167,13 @@ fn an_owner_that_held_it_in_an_older_epoch_is_asked_again() {
 #[test]
 fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
     // Stale after the answer, and asked again shortly before the deadline.
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
     let _answered = effects(&mut write);
     write.handle(NodeId(3), Input::Stale, 2);
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(3) }]);
-    let mut write = begun(vec![rule(1..=3, 3)], None);
-    let _asked = effects(&mut write);
+    assert_eq!(effects(&mut write), [hint(3)]);
+    let mut write = sent(vec![rule(1..=3, 3)], None);
     write.handle(NodeId(3), Input::Stale, DEADLINE - 1);
     let _refresh = effects(&mut write);
     write.restart(vec![rule(1..=3, 3)], Arc::default(), DEADLINE - 1);
@@ -228,155 +188,67 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
 
 #[test]
 fn an_owner_that_was_ahead_before_the_quorum_is_reported_later() {
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::Stale, 1);
     assert_eq!(effects(&mut write), [Effect::Refresh]);
     write.handle(NodeId(1), HELD, 2);
     write.handle(NodeId(2), HELD, 2);
-    let answer = Effect::Answer(Answer::Ok {
-        acked_by: nodes([1, 2]),
-    });
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Hint { to: NodeId(3) }, answer]
-    );
+    assert_eq!(effects(&mut write), [hint(3), ok(&[1, 2])]);
     // The rules of the newer epoch come too late to ask it again; where they come in time it is
     // asked.
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 3);
     assert_eq!(effects(&mut write), []);
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::Stale, 1);
     let _refresh = effects(&mut write);
     write.restart(vec![rule(1..=3, 2)], Arc::default(), 2);
     assert_eq!(asked(&effects(&mut write)), [2, 3]);
     write.handle(NodeId(1), HELD, 3);
     write.handle(NodeId(3), HELD, 3);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 3])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
 }
 
 #[test]
 fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_the_ack() {
     let low = (Stamp(5), dot(1, 1));
     let high = (Stamp(9), dot(2, 4));
-    let mut write = begun(vec![rule(1..=3, 2)], Some(low));
-    let _asked = effects(&mut write);
-    write.handle(
-        NodeId(2),
-        Input::Held {
-            round: 0,
-            top: Some(high),
-        },
-        1,
-    );
+    let mut write = sent(vec![rule(1..=3, 2)], Some(low));
+    write.handle(NodeId(2), held(0, Some(high)), 1);
     assert_eq!(
         effects(&mut write),
         [],
         "a write that was answered before may be at the others only, with a higher stamp"
     );
-    write.handle(
-        NodeId(3),
-        Input::Held {
-            round: 0,
-            top: Some((Stamp(8), dot(3, 1))),
-        },
-        1,
-    );
+    write.handle(NodeId(3), held(0, Some((Stamp(8), dot(3, 1)))), 1);
     assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
     let again = (Stamp(10), dot(1, 2));
     write.resend(Arc::new(Object::default()), again, 2);
     assert_eq!(asked(&effects(&mut write)), [2, 3], "all of them once more");
     // An answer to what was sent before says nothing of what was sent now.
-    write.handle(
-        NodeId(3),
-        Input::Held {
-            round: 0,
-            top: Some(low),
-        },
-        3,
-    );
-    write.handle(
-        NodeId(1),
-        Input::Held {
-            round: 0,
-            top: None,
-        },
-        3,
-    );
-    write.handle(
-        NodeId(2),
-        Input::Held {
-            round: 1,
-            top: Some(again),
-        },
-        3,
-    );
+    write.handle(NodeId(3), held(0, Some(low)), 3);
+    write.handle(NodeId(1), held(0, None), 3);
+    write.handle(NodeId(2), held(1, Some(again)), 3);
     assert_eq!(
         effects(&mut write),
         [],
         "the own journal has synced the first minting only"
     );
-    write.handle(
-        NodeId(3),
-        Input::Held {
-            round: 1,
-            top: Some((Stamp(11), dot(1, 3))),
-        },
-        4,
-    );
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([2, 3])
-        })]
-    );
+    write.handle(NodeId(3), held(1, Some((Stamp(11), dot(1, 3)))), 4);
+    assert_eq!(effects(&mut write), [ok(&[2, 3])]);
 }
 
 #[test]
 fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
-    let mut write = begun(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
     write.handle(NodeId(1), HELD, 1);
-    write.handle(
-        NodeId(2),
-        Input::Held {
-            round: 0,
-            top: Some((Stamp(9), dot(2, 4))),
-        },
-        1,
-    );
+    write.handle(NodeId(2), held(0, Some((Stamp(9), dot(2, 4)))), 1);
     assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
     let _asked = effects(&mut write);
     // Others have written meanwhile: they were under way when this one was, and may count as later.
-    write.handle(
-        NodeId(1),
-        Input::Held {
-            round: 1,
-            top: None,
-        },
-        3,
-    );
-    write.handle(
-        NodeId(3),
-        Input::Held {
-            round: 1,
-            top: Some((Stamp(12), dot(3, 7))),
-        },
-        3,
-    );
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 3])
-        })]
-    );
+    write.handle(NodeId(1), held(1, None), 3);
+    write.handle(NodeId(3), held(1, Some((Stamp(12), dot(3, 7)))), 3);
+    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
 }
 
 #[test]
@@ -384,39 +256,26 @@ fn a_write_without_a_quorum_waits_out_an_election() {
     // The control leader has died. The third owner lacks the coordinator's view until a new leader
     // sends it.
     let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
-    let mut write = begun(vec![rule(1..=3, 2)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Refused, 1);
-    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(2) }]);
+    assert_eq!(effects(&mut write), [hint(2)]);
 
     write.handle_timeout(elected_ms);
     assert_eq!(effects(&mut write), []);
 
     write.handle(NodeId(3), HELD, elected_ms);
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Answer(Answer::Ok {
-            acked_by: nodes([1, 3])
-        })]
-    );
+    assert_eq!(effects(&mut write), [ok(&[1, 3])]);
     assert!(write.is_done());
 }
 
 #[test]
 fn what_is_not_held_in_time_is_unknown() {
-    let mut write = begun(vec![rule(1..=3, 3)], None);
-    let _asked = effects(&mut write);
+    let mut write = sent(vec![rule(1..=3, 3)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
     write.handle_timeout(QUORUM_WAIT_MS);
-    let expected = Effect::Answer(Answer::Unknown {
-        acked_by: nodes([1, 2]),
-    });
-    assert_eq!(
-        effects(&mut write),
-        [Effect::Hint { to: NodeId(3) }, expected]
-    );
+    assert_eq!(effects(&mut write), [hint(3), unknown(&[1, 2])]);
 }
 
 proptest! {

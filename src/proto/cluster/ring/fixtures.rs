@@ -1,0 +1,33 @@
+//! Parts of layouts that the unit tests of several modules need.
+
+use crate::cluster::ring::layout::{Candidate, Layout, List};
+use crate::cluster::ring::numbers::{BucketNumbers, Numbers};
+use ringfort_base::id::NodeId;
+
+pub(crate) fn nodes(ids: &[u64]) -> Vec<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
+pub(crate) fn numbers(n: u8, r: u8, w: u8) -> BucketNumbers {
+    Numbers { n, r, w }.into()
+}
+
+pub(crate) fn list(since: u64, owners: &[u64], synced: &[u64]) -> List {
+    List {
+        synced: nodes(synced),
+        ..List::new(since, nodes(owners))
+    }
+}
+
+/// A candidate of weight 1 in the zone with this number.
+pub(crate) fn candidate(zone: u64) -> Candidate {
+    Candidate {
+        zone: format!("z{zone}"),
+        weight: 1,
+    }
+}
+
+/// The layout of a cluster that has only node 1.
+pub(crate) fn first() -> Layout {
+    Layout::first(NodeId(1), candidate(1))
+}
