@@ -88,6 +88,16 @@ impl Finding {
         .about(app)
     }
 
+    /// A finding about one machine.
+    pub fn of_node(code: Code, node: NodeId, cause: String, to_do: impl Into<String>) -> Self {
+        Self::new(code, Subject::Node(node), cause, to_do)
+    }
+
+    /// A finding about the whole cluster.
+    pub fn of_cluster(code: Code, cause: String, to_do: impl Into<String>) -> Self {
+        Self::new(code, Subject::Cluster, cause, to_do)
+    }
+
     /// Adds the resources that the problem is about, the most important first.
     #[must_use]
     pub fn about(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
@@ -260,18 +270,9 @@ impl Board {
 
     /// The active alarms, worst first, each root before its consequences.
     pub fn alarms(&self) -> Vec<Alarm> {
-        fold(
-            self.entries
-                .values()
-                .filter_map(|entry| entry.raised_at_ms.map(|at_ms| entry.alarm(at_ms)))
-                .collect(),
-        )
-    }
-}
-
-impl BoardEntry {
-    fn alarm(&self, since_ms: u64) -> Alarm {
-        Alarm::new(self.finding.clone(), since_ms)
+        let raised =
+            |entry: &BoardEntry| Some(Alarm::new(entry.finding.clone(), entry.raised_at_ms?));
+        fold(self.entries.values().filter_map(raised).collect())
     }
 }
 

@@ -352,7 +352,7 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
 }
 
 /// Repairs that are reported together.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Repaired {
     pub keys: u64,
     /// The number of separate bursts.
@@ -379,24 +379,11 @@ impl Repairs {
     pub fn observe(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
         let new_keys = count.saturating_sub(self.last_total);
         if new_keys > 0 {
-            let new_bursts = u64::from(self.idle_checks >= REPAIR_IDLE_CHECKS);
-            let (pending, since_ms) = self.unreported.unwrap_or((
-                Repaired {
-                    keys: 0,
-                    times: 1 - new_bursts,
-                    over_ms: 0,
-                },
-                now_ms,
-            ));
-            let over_ms = now_ms.saturating_sub(since_ms);
-            self.unreported = Some((
-                Repaired {
-                    keys: pending.keys + new_keys,
-                    times: pending.times + new_bursts,
-                    over_ms,
-                },
-                since_ms,
-            ));
+            let is_new_burst = self.unreported.is_none() || self.idle_checks >= REPAIR_IDLE_CHECKS;
+            let (pending, since_ms) = self.unreported.get_or_insert((Repaired::default(), now_ms));
+            pending.keys += new_keys;
+            pending.times += u64::from(is_new_burst);
+            pending.over_ms = now_ms.saturating_sub(*since_ms);
         }
 
         self.idle_checks = if new_keys == 0 {

@@ -159,7 +159,7 @@ pub fn target_marks(target: &str) -> u128 {
         .filter_map(|(at, _)| target.get(..at));
     parents
         .chain([target])
-        .map(|path| 1_u128 << (xxh3_64(path.as_bytes()) % 128))
+        .map(path_mark)
         .fold(0, |marks, bit| marks | bit)
 }
 

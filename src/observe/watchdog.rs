@@ -44,19 +44,17 @@ mod tests {
     use super::Watchdog;
     use ringfort_base::flight::Beats;
 
+    fn beats(process: u64, runtime: u64) -> Beats {
+        Beats { process, runtime }
+    }
+
     /// Checks every 250 ms with the given beats in between. Returns the check that kills.
     fn first_kill(checks: impl Iterator<Item = (u64, u64)>) -> Option<usize> {
         let mut watchdog = Watchdog::default();
-        let mut beats = Beats {
-            process: 1,
-            runtime: 1,
-        };
+        let mut total = beats(1, 1);
         let kills = checks.enumerate().map(|(number, (process, runtime))| {
-            beats = Beats {
-                process: beats.process + process,
-                runtime: beats.runtime + runtime,
-            };
-            (number, watchdog.observe(number as u64 * 250, beats))
+            total = beats(total.process + process, total.runtime + runtime);
+            (number, watchdog.observe(number as u64 * 250, total))
         });
         kills
             .into_iter()
@@ -84,27 +82,13 @@ mod tests {
     #[test]
     fn one_that_never_turned_is_still_starting() {
         let mut watchdog = Watchdog::default();
-        assert!((0..100).all(|tick| !watchdog.observe(
-            tick * 250,
-            Beats {
-                process: tick,
-                runtime: 0
-            }
-        )));
+        assert!((0..100).all(|tick| !watchdog.observe(tick * 250, beats(tick, 0))));
     }
 
     #[test]
     fn a_gap_between_checks_resets_the_count() {
         let mut watchdog = Watchdog::default();
-        let check = |watchdog: &mut Watchdog, now_ms| {
-            watchdog.observe(
-                now_ms,
-                Beats {
-                    process: now_ms,
-                    runtime: 1,
-                },
-            )
-        };
+        let check = |watchdog: &mut Watchdog, now_ms| watchdog.observe(now_ms, beats(now_ms, 1));
         assert!((1..12).all(|tick| !check(&mut watchdog, tick * 250)));
         assert!(!check(&mut watchdog, 60_000));
         assert!((1..12).all(|tick| !check(&mut watchdog, 60_000 + tick * 250)));

@@ -18,46 +18,44 @@ pub struct Remedy {
     advice: &'static str,
 }
 
-// Console pages, each as its URL path and its position in the menus.
-const MACHINE: (&str, &str) = ("/members", "Machines");
-const RING: (&str, &str) = ("/ring", "Machines › Ring");
-const DATA: (&str, &str) = ("/data", "Data");
-const QUEUES: (&str, &str) = ("/data", "App › Queues");
-const BACKUPS: (&str, &str) = ("/settings/backups", "Settings › Backups");
-const CERTIFICATES: (&str, &str) = ("/settings/certificates", "Settings › Certificates");
-const CONNECTIONS: (&str, &str) = ("/settings/connections", "Settings › Connections");
-const REFUSED: (&str, &str) = ("/refused", "Diagnostics › Outcomes › Refused requests");
-const SINKS: (&str, &str) = ("/sinks", "Data › Sinks");
-const SITE: (&str, &str) = ("/site", "Machines › Second site");
-const APP: (&str, &str) = ("/application", "App");
+/// A console page, as its URL path and its position in the menus.
+type Page = (&'static str, &'static str);
 
-/// The console page for an alarm code, the kind of resource that has subpages there, and the
-/// advice.
-#[expect(
-    clippy::too_many_lines,
-    reason = "a table, and a match so that no code lacks its row"
-)]
-fn page_and_advice(
-    code: Code,
-) -> (
-    (&'static str, &'static str),
-    Option<ResourceKind>,
-    &'static str,
-) {
+const MACHINE: Page = ("/members", "Machines");
+const RING: Page = ("/ring", "Machines › Ring");
+const DATA: Page = ("/data", "Data");
+const QUEUES: Page = ("/data", "App › Queues");
+const BACKUPS: Page = ("/settings/backups", "Settings › Backups");
+const CERTIFICATES: Page = ("/settings/certificates", "Settings › Certificates");
+const CONNECTIONS: Page = ("/settings/connections", "Settings › Connections");
+const REFUSED: Page = ("/refused", "Diagnostics › Outcomes › Refused requests");
+const SINKS: Page = ("/sinks", "Data › Sinks");
+const SITE: Page = ("/site", "Machines › Second site");
+const LOGS: Page = ("/logs", "Diagnostics › Logs");
+const CONFIGURATION: Page = ("/settings/configuration", "Settings › Configuration");
+const UPDATES: Page = ("/settings/updates", "Settings › Updates");
+const CHECK_INS: Page = ("/support/check-ins", "Diagnostics › Support › Check-ins");
+const MAIL: Page = ("/settings/mail", "Settings › Mail");
+const SIGN_ON: Page = ("/settings/sign-on", "Settings › Single sign-on");
+const TOKENS: Page = ("/settings/tokens", "Settings › Tokens");
+const TASKS: Page = ("/tasks", "App › Tasks");
+const SOURCES: Page = ("/sources", "Data › Sources");
+const APP: Page = ("/application", "App");
+
+/// The console page for an alarm code, and the advice.
+fn page_and_advice(code: Code) -> (Page, &'static str) {
     match code {
         Code::MemberDown | Code::MemberVanished | Code::VoterLost => (
             MACHINE,
-            None,
             "Start or restart Ringfort on that machine. Only if it will never come back, replace or remove it.",
         ),
-        Code::CrashLoop => (MACHINE, None, "Open that machine's own console."),
-        Code::Removed => (MACHINE, None, "Then invite it as a new machine."),
+        Code::CrashLoop => (MACHINE, "Open that machine's own console."),
+        Code::Removed => (MACHINE, "Then invite it as a new machine."),
         Code::NoQuorum | Code::NoControl | Code::QuorumAtRisk => (
             MACHINE,
-            None,
             "If they have new addresses or will never come back, follow the manual.",
         ),
-        Code::FilesGone | Code::ControlDiverged => (MACHINE, None, "The manual has the steps."),
+        Code::FilesGone | Code::ControlDiverged => (MACHINE, "The manual has the steps."),
         Code::Twin
         | Code::Recovering
         | Code::DiskFull
@@ -79,129 +77,72 @@ fn page_and_advice(
         | Code::LinkFlaps
         | Code::LinkSlow
         | Code::MemberFlaps
-        | Code::ProgramReplaced => (
-            MACHINE,
-            None,
-            "That machine's page and its log have the details.",
-        ),
-        Code::TransferStuck | Code::HandoffPaused => (RING, None, "Let the copying go on."),
-        Code::LogDropped => (
-            ("/logs", "Diagnostics › Logs"),
-            None,
-            "Read that machine's log.",
-        ),
+        | Code::ProgramReplaced => (MACHINE, "That machine's page and its log have the details."),
+        Code::TransferStuck | Code::HandoffPaused => (RING, "Let the copying go on."),
+        Code::LogDropped => (LOGS, "Read that machine's log."),
         Code::ConfigRefused => (
-            ("/settings/configuration", "Settings › Configuration"),
-            None,
+            CONFIGURATION,
             "Correct the file, then reload it in that machine's console.",
         ),
         Code::CertificateEnds | Code::AuthorityStuck => (
             CERTIFICATES,
-            None,
             "Replace the certificate, or go on with the replacement of the authority.",
         ),
-        Code::UpdateFailed => (
-            ("/settings/updates", "Settings › Updates"),
-            None,
-            "Then resume the update, or roll it back.",
-        ),
-        Code::ProgramOutdated => (
-            ("/settings/updates", "Settings › Updates"),
-            None,
-            "This step needs a shell on that machine.",
-        ),
-        Code::CheckInFailing => (
-            ("/support/check-ins", "Diagnostics › Support › Check-ins"),
-            None,
-            "Fix the cause, then check in again.",
-        ),
-        Code::BackupFailed => (BACKUPS, None, "Until then, download a backup by hand."),
-        Code::BackupMissing => (
-            BACKUPS,
-            None,
-            "Download a backup, and check the automatic ones.",
-        ),
-        Code::RestoredCopy => (
-            BACKUPS,
-            None,
-            "If the site is lost, let this cluster replace it.",
-        ),
-        Code::RestoreUnfinished => (BACKUPS, None, "Restore the same backup again."),
-        Code::MailFailing => (
-            ("/settings/mail", "Settings › Mail"),
-            None,
-            "Correct the settings for mail, and test them.",
-        ),
+        Code::UpdateFailed => (UPDATES, "Then resume the update, or roll it back."),
+        Code::ProgramOutdated => (UPDATES, "This step needs a shell on that machine."),
+        Code::CheckInFailing => (CHECK_INS, "Fix the cause, then check in again."),
+        Code::BackupFailed => (BACKUPS, "Until then, download a backup by hand."),
+        Code::BackupMissing => (BACKUPS, "Download a backup, and check the automatic ones."),
+        Code::RestoredCopy => (BACKUPS, "If the site is lost, let this cluster replace it."),
+        Code::RestoreUnfinished => (BACKUPS, "Restore the same backup again."),
+        Code::MailFailing => (MAIL, "Correct the settings for mail, and test them."),
         Code::SnmpFailing | Code::SyslogFailing | Code::WebPortFailing => {
-            (CONNECTIONS, None, "Correct the settings, and test them.")
+            (CONNECTIONS, "Correct the settings, and test them.")
         }
-        Code::SignOnFailing => (
-            ("/settings/sign-on", "Settings › Single sign-on"),
-            None,
-            "Correct that, and test it.",
-        ),
-        Code::AccessRefused => (
-            ("/settings/tokens", "Settings › Tokens"),
-            None,
-            "The audit shows who changed tokens and fleets.",
-        ),
+        Code::SignOnFailing => (SIGN_ON, "Correct that, and test it."),
+        Code::AccessRefused => (TOKENS, "The audit shows who changed tokens and fleets."),
         Code::RequestsRefused => (
             REFUSED,
-            None,
             "See the table of refusals, in that machine's own console if it does not answer.",
         ),
-        Code::TaskFailing => (
-            ("/tasks", "App › Tasks"),
-            Some(ResourceKind::Task),
-            "The task's ledger has the details of each run.",
-        ),
-        Code::SourceFailed => (
-            ("/sources", "Data › Sources"),
-            Some(ResourceKind::Source),
-            "The source's page has the full error of each run.",
-        ),
+        Code::TaskFailing => (TASKS, "The task's ledger has the details of each run."),
+        Code::SourceFailed => (SOURCES, "The source's page has the full error of each run."),
         Code::SinkBehind | Code::LogFull => (
             SINKS,
-            Some(ResourceKind::Sink),
             "Check the receiver, and the sink's address, secret and authorization. Resume the sink if it is paused.",
         ),
-        Code::SinkParked => (
-            SINKS,
-            Some(ResourceKind::Sink),
-            "Read why the changes are parked.",
-        ),
+        Code::SinkParked => (SINKS, "Read why the changes are parked."),
         Code::SiteFailing | Code::SiteClockSkew => (
             SITE,
-            None,
             "Read the link's last error. If the other site is gone for good, remove the link.",
         ),
-        Code::SavesFenced => (
-            DATA,
-            Some(ResourceKind::Bucket),
-            "The register's page lists such states.",
-        ),
-        Code::JobsDead | Code::QueueUnattended => (
-            QUEUES,
-            Some(ResourceKind::Bucket),
-            "See why on the queue's page.",
-        ),
-        Code::IndexFailing | Code::FileBucketFailing => (
-            DATA,
-            Some(ResourceKind::Bucket),
-            "The machine tries again by itself.",
-        ),
+        Code::SavesFenced => (DATA, "The register's page lists such states."),
+        Code::JobsDead | Code::QueueUnattended => (QUEUES, "See why on the queue's page."),
+        Code::IndexFailing | Code::FileBucketFailing => {
+            (DATA, "The machine tries again by itself.")
+        }
         Code::AppFailing | Code::AppAlarm | Code::AppBehind => (
             APP,
-            None,
             "The app's page shows its failures, and how long its calls take.",
         ),
     }
 }
 
+/// The kind of resource that has a subpage on `page`.
+fn subpage_kind(page: Page) -> Option<ResourceKind> {
+    match page {
+        DATA | QUEUES => Some(ResourceKind::Bucket),
+        SINKS => Some(ResourceKind::Sink),
+        SOURCES => Some(ResourceKind::Source),
+        TASKS => Some(ResourceKind::Task),
+        _ => None,
+    }
+}
+
 impl Remedy {
     pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
-        let (page, kind, advice) = page_and_advice(code);
-        let subject = kind.and_then(|kind| facts.first_resource_name(kind));
+        let (page, advice) = page_and_advice(code);
+        let subject = subpage_kind(page).and_then(|kind| facts.first_resource_name(kind));
         let is_about = |kind| facts.first_resource_name(kind).is_some();
 
         let ((path, place), subpage) = match &facts.limiting_fleet {

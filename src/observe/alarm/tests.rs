@@ -28,6 +28,19 @@ fn codes(board: &Board) -> Vec<Code> {
     board.alarms().iter().map(|alarm| alarm.code).collect()
 }
 
+fn after_all_delays(findings: Vec<Finding>) -> Board {
+    let mut board = Board::default();
+    board.update(findings.clone(), at(0));
+    board.update(findings, at(10_000));
+    board
+}
+
+/// Each alarm with its cause, and the number of alarms that follow from it.
+fn folding(board: &Board) -> Vec<(Code, Option<Code>, usize)> {
+    let alarms = board.alarms().into_iter();
+    Vec::from_iter(alarms.map(|alarm| (alarm.code, alarm.follows_from, alarm.follow)))
+}
+
 const NODE: Subject = Subject::Node(NodeId(3));
 
 #[test]
@@ -129,26 +142,16 @@ fn room_on_the_disk_ends_its_alarm_at_once() {
 
 #[test]
 fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_the_worst() {
-    let mut board = Board::default();
-    let all = || {
-        vec![
-            found(Code::NoQuorum, Subject::Cluster),
-            found(Code::VoterLost, NODE),
-            found(Code::MemberDown, NODE),
-            found(Code::MemberVanished, NODE),
-            found(Code::CertificateEnds, Subject::Node(NodeId(1))),
-            found(Code::DiskFull, Subject::Node(NodeId(1))),
-        ]
-    };
-    board.update(all(), at(0));
-    board.update(all(), at(10_000));
-    let results: Vec<_> = board
-        .alarms()
-        .iter()
-        .map(|alarm| (alarm.code, alarm.follows_from, alarm.follow))
-        .collect();
+    let board = after_all_delays(vec![
+        found(Code::NoQuorum, Subject::Cluster),
+        found(Code::VoterLost, NODE),
+        found(Code::MemberDown, NODE),
+        found(Code::MemberVanished, NODE),
+        found(Code::CertificateEnds, Subject::Node(NodeId(1))),
+        found(Code::DiskFull, Subject::Node(NodeId(1))),
+    ]);
     assert_eq!(
-        results,
+        folding(&board),
         [
             (Code::DiskFull, None, 0),
             (Code::MemberVanished, None, 3),
@@ -162,22 +165,12 @@ fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_th
 
 #[test]
 fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
-    let mut board = Board::default();
-    let all = || {
-        vec![
-            found(Code::NoQuorum, Subject::Cluster),
-            found(Code::LinkBroken, NODE),
-        ]
-    };
-    board.update(all(), at(0));
-    board.update(all(), at(10_000));
-    let results: Vec<_> = board
-        .alarms()
-        .iter()
-        .map(|alarm| (alarm.code, alarm.follows_from, alarm.follow))
-        .collect();
+    let board = after_all_delays(vec![
+        found(Code::NoQuorum, Subject::Cluster),
+        found(Code::LinkBroken, NODE),
+    ]);
     assert_eq!(
-        results,
+        folding(&board),
         [
             (Code::LinkBroken, None, 1),
             (Code::NoQuorum, Some(Code::LinkBroken), 0)
@@ -187,15 +180,10 @@ fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
 
 #[test]
 fn a_lost_voter_does_not_follow_from_another_machines_end() {
-    let mut board = Board::default();
-    let all = || {
-        vec![
-            found(Code::VoterLost, NODE),
-            found(Code::MemberDown, Subject::Node(NodeId(2))),
-        ]
-    };
-    board.update(all(), at(0));
-    board.update(all(), at(10_000));
+    let board = after_all_delays(vec![
+        found(Code::VoterLost, NODE),
+        found(Code::MemberDown, Subject::Node(NodeId(2))),
+    ]);
     assert!(
         board
             .alarms()

@@ -6,7 +6,6 @@ use regex_automata::meta;
 use crate::crash::Report;
 use crate::logline::filter;
 use crate::logline::filter::SearchError;
-use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::CrashSearch;
 
@@ -18,14 +17,8 @@ pub struct Filter {
 
 impl Filter {
     pub fn new(search: &CrashSearch) -> Result<Self, SearchError> {
-        for (what, value) in [("text", &search.text), ("regex", &search.regex)] {
-            if value
-                .as_ref()
-                .is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX)
-            {
-                return Err(SearchError::TooLong { what });
-            }
-        }
+        filter::check_length("text", search.text.as_deref())?;
+        filter::check_length("regex", search.regex.as_deref())?;
 
         let regex = search.regex.as_deref().map(filter::compile).transpose()?;
         Ok(Self {
@@ -79,7 +72,7 @@ impl Filter {
 
 #[cfg(test)]
 mod tests {
-    use super::{CrashSearch, Filter};
+    use super::{CrashSearch, Filter, SearchError};
     use crate::crash::{CrashId, Kind, Report};
     use ringfort_base::id::NodeId;
 
@@ -105,13 +98,17 @@ mod tests {
         report.finish()
     }
 
-    fn matches(text: &str, regex: &str) -> bool {
+    /// An empty text or regex is left out of the search.
+    fn filter(text: &str, regex: &str) -> Result<Filter, SearchError> {
         let value = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        let search = CrashSearch {
+        Filter::new(&CrashSearch {
             text: value(text),
             regex: value(regex),
-        };
-        Filter::new(&search).unwrap().matches(&report())
+        })
+    }
+
+    fn matches(text: &str, regex: &str) -> bool {
+        filter(text, regex).unwrap().matches(&report())
     }
 
     #[test]
@@ -158,30 +155,14 @@ mod tests {
             &"(".repeat(200),
             &"x".repeat(300),
         ] {
-            let search = CrashSearch {
-                text: None,
-                regex: Some(bad.to_owned()),
-            };
-            let message = Filter::new(&search).unwrap_err().to_string();
+            let message = filter("", bad).unwrap_err().to_string();
             assert!(!message.contains('\n'), "{message}");
             assert!(message.contains('`'), "{message}");
         }
-        let long = CrashSearch {
-            text: Some("x".repeat(300)),
-            regex: None,
-        };
-        assert!(
-            Filter::new(&long)
-                .unwrap_err()
-                .to_string()
-                .contains("`text`")
-        );
+        let too_long = filter(&"x".repeat(300), "").unwrap_err();
+        assert!(too_long.to_string().contains("`text`"));
         let mut report = report();
         report.log = vec!["a".repeat(2000); 50];
-        let costly = CrashSearch {
-            text: None,
-            regex: Some("(a*)*(a*)*b$".to_owned()),
-        };
-        assert!(!Filter::new(&costly).unwrap().matches(&report));
+        assert!(!filter("", "(a*)*(a*)*b$").unwrap().matches(&report));
     }
 }

@@ -44,18 +44,9 @@ impl Filter {
         after: Option<Key>,
         before: Option<Key>,
     ) -> Result<Self, SearchError> {
-        for (what, value) in [
-            ("text", &search.text),
-            ("regex", &search.regex),
-            ("target", &search.target),
-        ] {
-            if value
-                .as_ref()
-                .is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX)
-            {
-                return Err(SearchError::TooLong { what });
-            }
-        }
+        check_length("text", search.text.as_deref())?;
+        check_length("regex", search.regex.as_deref())?;
+        check_length("target", search.target.as_deref())?;
 
         let regex = search.regex.as_deref().map(compile).transpose()?;
         let regex_prefilter = search.regex.as_deref().and_then(regex_prefilter);
@@ -153,6 +144,14 @@ impl Filter {
                 .as_ref()
                 .is_none_or(|regex| any_text_matches(&|text| regex.is_match(text)))
     }
+}
+
+/// Refuses a part of a search that is too long.
+pub(crate) fn check_length(what: &'static str, value: Option<&str>) -> Result<(), SearchError> {
+    if value.is_some_and(|value| value.len() > LOG_SEARCH_BYTES_MAX) {
+        return Err(SearchError::TooLong { what });
+    }
+    Ok(())
 }
 
 /// Compiles an expression with limits on its size and depth.

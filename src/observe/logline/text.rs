@@ -72,20 +72,17 @@ pub fn plain_record(mut record: Record) -> Record {
 
 /// Like [`plain`], but also escapes line feeds and tabs.
 pub fn one_line(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    push_escaped(&mut shown, text, false);
-    shown
+    escape(text, false)
 }
 
 /// Keeps line breaks, but indents the later lines by four spaces so that none looks like another
 /// record.
 pub fn lines(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    push_escaped(&mut shown, text, true);
-    shown
+    escape(text, true)
 }
 
-fn push_escaped(shown: &mut String, text: &str, keep_lines: bool) {
+fn escape(text: &str, keep_lines: bool) -> String {
+    let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
             '\n' if keep_lines => shown.push_str("\n    "),
@@ -94,6 +91,7 @@ fn push_escaped(shown: &mut String, text: &str, keep_lines: bool) {
             c => shown.extend(c.escape_default()),
         }
     }
+    shown
 }
 
 /// A record without its time and node: `target: message name=value`, and its spans.

@@ -46,18 +46,12 @@ pub struct RecentError {
 impl Dependencies {
     pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for Self {
-            uses,
-            fills,
-            errors,
-            obstacles,
-        } in all
-        {
-            merged.uses.extend(uses);
-            merged.fills.extend(fills);
-            merged.obstacles.extend(obstacles);
+        for part in all {
+            merged.uses.extend(part.uses);
+            merged.fills.extend(part.fills);
+            merged.obstacles.extend(part.obstacles);
 
-            for error in errors {
+            for error in part.errors {
                 let is_same = |known: &&mut RecentError| {
                     known.reason == error.reason
                         && known.resources.first() == error.resources.first()

@@ -54,6 +54,14 @@ fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry 
     }
 }
 
+/// A report that node 2 has crashed.
+fn crash(reporter: u64, at_ms: u64, text: &str) -> Entry {
+    Entry {
+        text: text.to_owned(),
+        ..entry(reporter, at_ms, Kind::Crash, 2)
+    }
+}
+
 fn ordered(at_ms: u64, command: &str) -> Entry {
     Entry {
         text: format!("sam: {command}"),
@@ -170,10 +178,6 @@ fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
 
 #[test]
 fn a_presumed_crash_takes_the_text_of_the_peer_that_observed_it() {
-    let crash = |reporter, at_ms, text: &str| Entry {
-        text: text.to_owned(),
-        ..entry(reporter, at_ms, Kind::Crash, 2)
-    };
     let supposed = |at_ms| {
         crash(
             2,
@@ -239,12 +243,8 @@ fn a_crash_that_its_node_finds_out_afterwards_is_the_cause_of_what_was_seen_befo
 
 #[test]
 fn what_is_over_is_not_why_something_happens_later() {
-    let crash = |at_ms, text: &str| Entry {
-        text: text.to_owned(),
-        ..entry(2, at_ms, Kind::Crash, 2)
-    };
     let past = vec![
-        crash(1_000, "failed: exit status 1"),
+        crash(2, 1_000, "failed: exit status 1"),
         entry(2, 1_100, Kind::NodeStarted, 2),
         entry(1, 1_200, Kind::MemberUp, 2),
     ];
@@ -280,10 +280,7 @@ fn what_is_over_is_not_why_something_happens_later() {
 #[test]
 fn an_alarm_that_was_cleared_or_forgotten_explains_nothing_and_a_disk_only_what_a_disk_does() {
     let slow = alarm(2, 1_000, Kind::AlarmRaised, Code::SlowDisk, 2);
-    let crash = |text: &str| Entry {
-        text: text.to_owned(),
-        ..entry(2, 60_000, Kind::Crash, 2)
-    };
+    let crash = |text: &str| crash(2, 60_000, text);
     let cause = |entries: Vec<Entry>| link(entries).last().unwrap().cause.clone();
     let stuck = crash("failed: the process lived, and its runtime did not turn for 3 s");
     assert!(cause(vec![slow.clone(), stuck.clone()]).is_some());

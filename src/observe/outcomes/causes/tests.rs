@@ -39,39 +39,32 @@ fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Se
     }
 }
 
+fn app_call(result: &str) -> Series {
+    series(APP_CALLS, ("", ""), "fleet:tills", result)
+}
+
+fn server_call(server: &str, result: &str) -> Series {
+    series("outgoing calls", (SERVER, server), "", result)
+}
+
+fn price_read(result: &str) -> Series {
+    series(READS, ("bucket", "prices"), "app:shop", result)
+}
+
 fn handler(works: bool, count: u64) -> Vec<Sample> {
-    vec![
-        (
-            series(
-                APP_CALLS,
-                ("", ""),
-                "fleet:tills",
-                if works { OK } else { "app_failed" },
-            ),
-            count,
-            2,
-        ),
-        (
-            series(
-                "handler calls",
-                (EXPORT, "fetch"),
-                "",
-                if works { OK } else { "failed" },
-            ),
-            count,
-            2,
-        ),
-    ]
+    let [call, run] = if works {
+        [OK, OK]
+    } else {
+        ["app_failed", "failed"]
+    };
+    let run = series("handler calls", (EXPORT, "fetch"), "", run);
+    vec![(app_call(call), count, 2), (run, count, 2)]
 }
 
 fn worker(response: &str, ms: u64) -> Vec<Sample> {
     let result = if response == OK { OK } else { "failed" };
     vec![
-        (
-            series("outgoing calls", (SERVER, "erp"), "", response),
-            10,
-            ms,
-        ),
+        (server_call("erp", response), 10, ms),
         (series("job runs", (EXPORT, "invoice"), "", result), 10, ms),
         (series(JOB_TRIES, ("queue", "invoices"), "", result), 10, 0),
     ]
@@ -123,6 +116,11 @@ fn leads(causes: &[Cause]) -> Vec<&str> {
         .iter()
         .map(|cause| cause.lead.text.as_str())
         .collect()
+}
+
+#[track_caller]
+fn assert_no_cause(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) {
+    assert_eq!(leads(&causes(steps, site)), [""; 0]);
 }
 
 #[test]
@@ -193,13 +191,7 @@ fn a_slow_server_leads_a_backlog_that_builds_up_later() {
 fn a_missing_key_leads_only_if_it_began_with_the_failure() {
     let site = |missing_from| {
         causes(63, move |step| {
-            let read = |result| {
-                (
-                    series(READS, ("bucket", "prices"), "app:shop", result),
-                    5,
-                    1,
-                )
-            };
+            let read = |result| (price_read(result), 5, 1);
             vec![
                 handler(step < 60, 10),
                 vec![
@@ -226,8 +218,8 @@ fn a_missing_key_leads_a_status_of_the_app_and_implicates_the_task_of_its_bucket
             ["status 503", "no_such_key"]
         };
         vec![vec![
-            (series(APP_CALLS, ("", ""), "fleet:tills", call), 10, 2),
-            (series(READS, ("bucket", "prices"), "app:shop", read), 10, 1),
+            (app_call(call), 10, 2),
+            (price_read(read), 10, 1),
             (
                 series("deliveries", ("sink", "erp"), "", OK),
                 if step < 30 { 10 } else { 0 },
@@ -257,18 +249,8 @@ fn a_dependency_that_its_caller_has_survived_is_not_blamed_for_a_later_failure()
         .uses
         .insert((Export.named("fetch"), Server.named("weather")));
     let traffic = traffic(40, |step| {
-        let weather = series(
-            "outgoing calls",
-            (SERVER, "weather"),
-            "",
-            if step < 30 { OK } else { "status 503" },
-        );
-        let read = series(
-            READS,
-            ("bucket", "prices"),
-            "app:shop",
-            if step < 34 { OK } else { "no_quorum" },
-        );
+        let weather = server_call("weather", if step < 30 { OK } else { "status 503" });
+        let read = price_read(if step < 34 { OK } else { "no_quorum" });
         vec![handler(step < 34, 10), vec![(weather, 5, 1), (read, 10, 1)]]
     });
 
@@ -283,13 +265,7 @@ fn a_dependency_that_its_caller_has_survived_is_not_blamed_for_a_later_failure()
 
 #[test]
 fn a_failure_that_is_over_is_no_change_of_rate() {
-    assert_eq!(
-        leads(&causes(52, |step| vec![handler(
-            !(30..50).contains(&step),
-            50
-        )])),
-        [""; 0]
-    );
+    assert_no_cause(52, |step| vec![handler(!(30..50).contains(&step), 50)]);
 }
 
 #[test]
@@ -338,19 +314,10 @@ fn a_failing_server_leads_the_keys_that_its_caller_no_longer_renews() {
             ["server_unfinished", "failed"]
         };
         let samples = vec![
-            (
-                series("outgoing calls", (SERVER, "pricing"), "", call),
-                1,
-                5,
-            ),
+            (server_call("pricing", call), 1, 5),
             (series("task runs", (EXPORT, "load"), "", run), 1, 5),
             (
-                series(
-                    READS,
-                    ("bucket", "prices"),
-                    "app:shop",
-                    if step < 33 { OK } else { "no_such_key" },
-                ),
+                price_read(if step < 33 { OK } else { "no_such_key" }),
                 10,
                 1,
             ),
@@ -388,41 +355,20 @@ fn a_repair_is_no_slowdown() {
             worker(OK, 400)
         }]
     };
-    assert_eq!(leads(&causes(15, site)), [""; 0]);
+    assert_no_cause(15, site);
 }
 
 #[test]
 fn a_failure_that_is_brief_rare_or_over_is_no_finding() {
-    assert_eq!(
-        leads(&causes(31, |step| vec![handler(step < 30, 10)])),
-        [""; 0]
-    );
-    assert_eq!(
-        leads(&causes(35, |step| vec![handler(
-            !(30..34).contains(&step),
-            10
-        )])),
-        [""; 0]
-    );
-    assert_eq!(
-        leads(&causes(90, |_| vec![handler(true, 100), handler(false, 1)])),
-        [""; 0]
-    );
-    assert_eq!(
-        leads(&causes(90, |step| vec![handler(step % 29 != 2, 1)])),
-        [""; 0]
-    );
+    assert_no_cause(31, |step| vec![handler(step < 30, 10)]);
+    assert_no_cause(35, |step| vec![handler(!(30..34).contains(&step), 10)]);
+    assert_no_cause(90, |_| vec![handler(true, 100), handler(false, 1)]);
+    assert_no_cause(90, |step| vec![handler(step % 29 != 2, 1)]);
 }
 
 #[test]
 fn a_rare_failure_ends_after_a_few_successes() {
-    let call = |result| {
-        vec![vec![(
-            series("outgoing calls", (SERVER, "erp"), "", result),
-            1,
-            5,
-        )]]
-    };
+    let call = |result| vec![vec![(server_call("erp", result), 1, 5)]];
     let site = |steps| {
         causes(steps, |step| {
             call(if step < 20 && step % 2 == 1 {
@@ -482,10 +428,7 @@ fn occasional_typos_are_no_lasting_failure() {
             0,
         )
     };
-    assert_eq!(
-        leads(&causes(6 * 360 + 2, |step| vec![vec![typo(step)]])),
-        [""; 0]
-    );
+    assert_no_cause(6 * 360 + 2, |step| vec![vec![typo(step)]]);
 }
 
 #[test]
@@ -556,11 +499,7 @@ fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
         let served = if step < 30 { 20 } else { 5 };
         vec![
             handler(true, served),
-            vec![(
-                series(APP_CALLS, ("", ""), "fleet:tills", "device_blocked"),
-                20 - served,
-                1,
-            )],
+            vec![(app_call("device_blocked"), 20 - served, 1)],
             vec![(
                 series("fetches", ("document", "tariff"), "app:shop", OK),
                 served,
