@@ -42,7 +42,7 @@ use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::control::Control;
-use ringfort_runtime::disk::{DataDisk, Health};
+use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::subsystem::Subsystems;
 use ringfort_store::partition::open::DiskStore;
@@ -339,27 +339,26 @@ impl Alarms {
         Subject::Node(self.cluster.who.node)
     }
 
+    /// A finding about this machine.
+    fn own_finding(&self, code: Code, cause: String, to_do: impl Into<String>) -> Finding {
+        Finding::new(code, self.own_subject(), cause, to_do)
+    }
+
     /// This node's label, capitalized for the start of a sentence.
     fn own_label(&self) -> String {
         quorum::node_label(&self.control.state(), self.cluster.who.node)
     }
 
     fn disk_findings(&self) -> Vec<Finding> {
-        let Health {
-            space,
-            disk_full,
-            gone,
-            ..
-        } = self.disk.health();
-        let subject = self.own_subject();
+        let health = self.disk.health();
+        let free = mib(health.space.map_or(0, |space| space.free));
         let data_dir = self.disk.dir().display();
         let mut found = Vec::new();
-        if let Some(gone) = gone {
-            found.push(roots::missing_directory(&gone, subject));
+        if let Some(gone) = &health.gone {
+            found.push(roots::missing_directory(gone, self.own_subject()));
         }
 
-        if let Some(left) = space.and_then(|space| space.short_of_files()) {
-            let free = mib(space.map_or(0, |space| space.free));
+        if let Some(left) = health.space.and_then(|space| space.short_of_files()) {
             let cause = format!(
                 "There is no room for more files (inodes): {left} are left, although {free} MiB are free. Some \
                  program makes many small files there. Writes are refused; reads and deletes still work."
@@ -368,9 +367,8 @@ impl Alarms {
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
-            found.push(Finding::new(Code::DiskFull, subject, cause, to_do));
-        } else if disk_full {
-            let free = mib(space.map_or(0, |space| space.free));
+            found.push(self.own_finding(Code::DiskFull, cause, to_do));
+        } else if health.disk_full {
             let reserve = mib(self.disk.reserve());
             let cause = format!(
                 "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; \
@@ -380,7 +378,7 @@ impl Alarms {
                 "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
                  Writes then work again by themselves."
             );
-            found.push(Finding::new(Code::DiskFull, subject, cause, to_do));
+            found.push(self.own_finding(Code::DiskFull, cause, to_do));
         }
 
         if let Forecast::In {
@@ -401,12 +399,12 @@ impl Alarms {
             let to_do = format!(
                 "Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines."
             );
-            found.push(Finding::new(Code::DiskForecast, subject, cause, to_do));
+            found.push(self.own_finding(Code::DiskForecast, cause, to_do));
         }
 
         if let Some(slow) = self.slow_disk() {
             let to_do = "Look at the disk and at what else uses it. Every write waits for it.";
-            found.push(Finding::new(Code::SlowDisk, subject, slow, to_do));
+            found.push(self.own_finding(Code::SlowDisk, slow, to_do));
         }
         found
     }
@@ -441,7 +439,6 @@ impl Alarms {
     }
 
     fn store_findings(&self) -> Vec<Finding> {
-        let subject = self.own_subject();
         let mut found = Vec::new();
         let progress = self.store.progress();
         if let Some(failure) = progress.failure() {
@@ -450,7 +447,7 @@ impl Alarms {
                 false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
-            found.push(Finding::new(Code::IndexFailed, subject, cause, to_do));
+            found.push(self.own_finding(Code::IndexFailed, cause, to_do));
         }
 
         if self.disk.health().index_slow {
@@ -458,12 +455,7 @@ impl Alarms {
                 "The index is busy with one step for {} s.",
                 progress.busy_for().as_secs()
             );
-            found.push(Finding::new(
-                Code::IndexSlow,
-                subject,
-                cause,
-                "Look at the disk.",
-            ));
+            found.push(self.own_finding(Code::IndexSlow, cause, "Look at the disk."));
         }
 
         if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
@@ -471,9 +463,8 @@ impl Alarms {
             let cause = format!(
                 "Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}"
             );
-            found.push(Finding::new(
+            found.push(self.own_finding(
                 Code::IndexBehind,
-                subject,
                 cause,
                 "Write more slowly, or add machines.",
             ));
@@ -514,16 +505,10 @@ impl Alarms {
         let cause = format!("Stored data cannot be read ({location}). {copies}");
         let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends a minute after the repair.";
-        Some(Finding::new(
-            Code::CorruptRecord,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::CorruptRecord, cause, to_do))
     }
 
     fn node_findings(&self) -> Vec<Finding> {
-        let subject = self.own_subject();
         let mut found = self.duplicate_node_findings();
         if let Some(LossView {
             why: Some(why),
@@ -546,14 +531,14 @@ impl Alarms {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
-            found.push(Finding::new(Code::Recovering, subject, cause, to_do));
+            found.push(self.own_finding(Code::Recovering, cause, to_do));
         }
 
         if let Some(why) = self.control.departure_reason.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
             let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";
-            found.push(Finding::new(Code::Removed, subject, cause, to_do));
+            found.push(self.own_finding(Code::Removed, cause, to_do));
         }
 
         if let Some((cause, to_do)) = self
@@ -564,12 +549,7 @@ impl Alarms {
             .and_then(|view| view.expiry(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
-            found.push(Finding::new(
-                Code::CertificateEnds,
-                subject,
-                cause,
-                as_sentence(to_do),
-            ));
+            found.push(self.own_finding(Code::CertificateEnds, cause, as_sentence(to_do)));
         }
 
         found.extend(self.stuck_transfer());
@@ -589,7 +569,6 @@ impl Alarms {
         }
         *reported = flooded + lost + unshown;
 
-        let subject = self.own_subject();
         if unshown > 0 && flooded + lost == 0 {
             let cause = format!(
                 "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
@@ -597,7 +576,7 @@ impl Alarms {
             );
             let to_do =
                 "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
-            return Some(Finding::new(Code::LogDropped, subject, cause, to_do));
+            return Some(self.own_finding(Code::LogDropped, cause, to_do));
         }
 
         let cause = format!(
@@ -605,7 +584,7 @@ impl Alarms {
              {lost} for lack of room."
         );
         let to_do = "Look in its log for a line that comes again and again, and correct its cause.";
-        Some(Finding::new(Code::LogDropped, subject, cause, to_do))
+        Some(self.own_finding(Code::LogDropped, cause, to_do))
     }
 
     fn stuck_transfer(&self) -> Option<Finding> {
@@ -630,12 +609,7 @@ impl Alarms {
             stalled_ms / 1000
         );
         let to_do = "Start the machines that are down. If none is, look for `handoff` in its log.";
-        Some(Finding::new(
-            Code::TransferStuck,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::TransferStuck, cause, to_do))
     }
 
     /// Checks the other nodes and the cluster as a whole.
@@ -653,12 +627,7 @@ impl Alarms {
                 "Copying is paused until {until} ({reason}), and some machines do not have all of their data."
             );
             let to_do = "Let it go on: `ringfort ring resume`.";
-            found.push(Finding::new(
-                Code::HandoffPaused,
-                Subject::Cluster,
-                cause,
-                to_do,
-            ));
+            found.push(Finding::of_cluster(Code::HandoffPaused, cause, to_do));
         }
 
         found.extend(self.clock_findings());
@@ -695,10 +664,8 @@ impl Alarms {
                     &own_label,
                     &link_cause,
                 ));
-                let (round_trip, throughput) = (
-                    self.cluster.round_trip(*node),
-                    self.control.group.throughput(*node),
-                );
+                let round_trip = self.cluster.round_trip(*node);
+                let throughput = self.control.group.throughput(*node);
                 found.extend(links::slow_link(
                     *node, member, peer, &own_label, round_trip, throughput,
                 ));
@@ -826,7 +793,7 @@ fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let to_do = format!(
         "Run `ringfort rescue` on `{name}`. Its console, at the address that devices use, says the same."
     );
-    Finding::new(Code::CrashLoop, Subject::Node(node), cause, to_do)
+    Finding::of_node(Code::CrashLoop, node, cause, to_do)
 }
 
 fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
@@ -841,7 +808,7 @@ fn clock_skew(state: &State, node: NodeId, offset_ms: i64) -> Finding {
     // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
     Finding {
         raise_delay_ms: millis(CLOCK_SKEW_GRACE),
-        ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
+        ..Finding::of_node(Code::ClockSkew, node, cause, to_do)
     }
 }
 
@@ -867,7 +834,7 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
                          {consequence}."
     );
-    Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
+    Finding::of_node(Code::ClockSkew, node, cause, to_do)
 }
 
 /// Capitalizes the first letter and appends a full stop.

@@ -172,20 +172,10 @@ impl BlackBox {
         let position = progress.position;
         let mut last_stamp = None;
         if position.is_none() {
-            let Ok(DiagnosisResponse::LogEnd(end)) = self
-                .cluster
-                .diagnose(
-                    to,
-                    &DiagnosisRequest::LogEnd {
-                        log: log.to_owned(),
-                    },
-                    DIAGNOSIS_TIMEOUT,
-                )
-                .await
-            else {
-                return None;
-            };
-            last_stamp = end;
+            let log = log.to_owned();
+            last_stamp = self
+                .request_end(to, DiagnosisRequest::LogEnd { log })
+                .await?;
         }
 
         let read = worker::block_io(READING_LOGS, move || {
@@ -198,24 +188,22 @@ impl BlackBox {
         let LineBatch { lines, next, ended } = read.await.ok()?;
 
         if !lines.is_empty() {
-            let Ok(DiagnosisResponse::LogEnd(_)) = self
-                .cluster
-                .diagnose(
-                    to,
-                    &DiagnosisRequest::KeepLines {
-                        log: log.to_owned(),
-                        lines,
-                    },
-                    DIAGNOSIS_TIMEOUT,
-                )
-                .await
-            else {
-                return None;
-            };
+            let log = log.to_owned();
+            self.request_end(to, DiagnosisRequest::KeepLines { log, lines })
+                .await?;
         }
 
         progress.position = Some(next);
         Some(ended)
+    }
+
+    /// Sends a request to a watcher, and returns the stamp of the last line in its copy. The outer
+    /// `None` means that the request failed, and the inner one that the copy is empty.
+    async fn request_end(&self, to: NodeId, request: DiagnosisRequest) -> Option<Option<u64>> {
+        match self.cluster.diagnose(to, &request, DIAGNOSIS_TIMEOUT).await {
+            Ok(DiagnosisResponse::LogEnd(end)) => Some(end),
+            Ok(_) | Err(_) => None,
+        }
     }
 
     /// Wakes the sender after an append to the timeline or the figures.
@@ -255,6 +243,10 @@ impl BlackBox {
         }
 
         let append = move |copy: &mut OpenCopy| {
+            let not_written = || {
+                DiagnosisResponse::Refused("lines of another node could not be written".to_owned())
+            };
+
             // A batch that is sent twice contains the last stored line, so skip all lines up to
             // that one.
             let is_last = |line: &Blob| {
@@ -275,18 +267,14 @@ impl BlackBox {
                 }
 
                 if copy.writer.append(&mark, &line.0).is_err() {
-                    return DiagnosisResponse::Refused(
-                        "lines of another node could not be written".to_owned(),
-                    );
+                    return not_written();
                 }
                 copy.last = Some(mark.stamp);
             }
 
             match copy.writer.flush() {
                 Ok(()) => DiagnosisResponse::LogEnd(copy.last),
-                Err(_full) => DiagnosisResponse::Refused(
-                    "lines of another node could not be written".to_owned(),
-                ),
+                Err(_full) => not_written(),
             }
         };
         self.with_copy(from, log, append).await
@@ -386,13 +374,8 @@ fn read_batch(reader: &Reader, position: u64) -> io::Result<LineBatch> {
         ..PageQuery::default()
     };
     let page = reader.page(ReadFrom::From(from), &query, &Everything)?;
-    let lines = page
-        .lines
-        .into_iter()
-        .map(|line| Blob(line.bytes.into()))
-        .collect();
     Ok(LineBatch {
-        lines,
+        lines: logs::to_blobs(page.lines),
         next: page.next,
         ended: page.ended,
     })
@@ -557,6 +540,19 @@ mod tests {
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
+    fn record(n: u64, message_bytes: usize) -> Record {
+        Record {
+            stamp: Stamp(n),
+            node: NodeId(1),
+            n,
+            level: Level::Info,
+            target: "t".to_owned(),
+            message: "x".repeat(message_bytes),
+            fields: std::collections::BTreeMap::new(),
+            spans: Vec::new(),
+        }
+    }
+
     #[test]
     fn the_next_two_keep_the_logs_and_those_of_other_zones_before_all() {
         let next = |me: u64, zone: &str, others: &[(u64, &'static str)]| {
@@ -585,20 +581,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut log = open_copy(&dir.path().join("log"), "log").unwrap();
         for n in 1..=20_000 {
-            let record = Record {
-                stamp: Stamp(n),
-                node: NodeId(1),
-                n,
-                level: Level::Info,
-                target: "t".to_owned(),
-                message: "x".repeat(300),
-                fields: std::collections::BTreeMap::new(),
-                spans: Vec::new(),
-            };
-            let line = record.encode();
-            log.writer
-                .append(&logs::read_mark(&line).unwrap(), &line)
-                .unwrap();
+            logs::append(&mut log.writer, &record(n, 300)).unwrap();
         }
         log.writer.flush().unwrap();
         let reader = log.writer.reader();
@@ -643,21 +626,9 @@ mod tests {
             let mut most = 0;
             while bytes < bytes_to_write {
                 n += 1;
-                let record = Record {
-                    stamp: Stamp(n),
-                    node: NodeId(1),
-                    n,
-                    level: Level::Info,
-                    target: "t".to_owned(),
-                    message: "x".repeat(8000),
-                    fields: std::collections::BTreeMap::new(),
-                    spans: Vec::new(),
-                };
-                let line = record.encode();
-                open.writer
-                    .append(&logs::read_mark(&line).unwrap(), &line)
-                    .unwrap();
-                bytes += line.len() as u64;
+                let record = record(n, 8000);
+                logs::append(&mut open.writer, &record).unwrap();
+                bytes += record.encode().len() as u64;
                 if n % 100 == 0 {
                     open.writer.flush().unwrap();
                     most = most.max(of_log());

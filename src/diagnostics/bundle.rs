@@ -346,6 +346,11 @@ impl Bundles {
             BUNDLE_CRASHES
         };
 
+        let recent = Filter {
+            since_ms,
+            ..Filter::default()
+        };
+
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
             (
                 "alarms",
@@ -366,17 +371,7 @@ impl Bundles {
             (
                 "timeline",
                 ALL_MACHINES,
-                async move {
-                    to_document(
-                        self.timeline
-                            .view(&Filter {
-                                since_ms,
-                                ..Filter::default()
-                            })
-                            .await,
-                    )
-                }
-                .boxed(),
+                async { to_document(self.timeline.view(&recent).await) }.boxed(),
             ),
             (
                 "outcomes",
@@ -544,16 +539,7 @@ impl Bundles {
 
 /// Converts a sample to a point of the report's charts.
 fn chart_point(sample: &Sample) -> Value {
-    let errors: u64 = sample
-        .operations
-        .iter()
-        .map(|operation| u64::from(operation.failed))
-        .sum();
-    let requests: u64 = sample
-        .operations
-        .iter()
-        .map(|operation| u64::from(operation.count))
-        .sum();
+    let (requests, errors) = (sample.requests(), sample.failures());
     let p99_us = sample
         .operations
         .iter()

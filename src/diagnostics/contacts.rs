@@ -251,44 +251,26 @@ impl Contacts {
         let sections = &state.sections;
 
         let sign_on_urls = self.sign_on.urls();
-        let mut urls = Vec::from_iter(
-            sign_on_urls
-                .iter()
-                .map(|url| (Some(url.as_str()), "single sign-on".to_owned())),
-        );
-        urls.extend(
-            sections
-                .sinks
-                .by_name
-                .iter()
-                .map(|(name, it)| (it.definition.http_url(), format!("sink `{name}`"))),
-        );
-        urls.extend(
-            sections
-                .sources
-                .iter()
-                .map(|(name, it)| (Some(&*it.definition.from), format!("source `{name}`"))),
-        );
-        urls.extend(
-            state
-                .tasks
-                .all
-                .iter()
-                .map(|(name, it)| (it.definition.call.as_deref(), format!("task `{name}`"))),
-        );
-        urls.extend(
-            sections
-                .app
-                .servers
-                .iter()
-                .map(|(name, it)| (Some(&*it.url), format!("the app's server `{name}`"))),
-        );
+        let mut urls: Vec<(Option<&str>, String)> = Vec::new();
+        for url in &sign_on_urls {
+            urls.push((Some(url.as_str()), "single sign-on".to_owned()));
+        }
+        for (name, sink) in sections.sinks.by_name.iter() {
+            urls.push((sink.definition.http_url(), format!("sink `{name}`")));
+        }
+        for (name, source) in sections.sources.iter() {
+            urls.push((Some(&*source.definition.from), format!("source `{name}`")));
+        }
+        for (name, task) in state.tasks.all.iter() {
+            urls.push((task.definition.call.as_deref(), format!("task `{name}`")));
+        }
+        for (name, server) in sections.app.servers.iter() {
+            urls.push((Some(&*server.url), format!("the app's server `{name}`")));
+        }
         let dial = state.site_link().and_then(|link| link.dial());
-        urls.extend(
-            dial.iter()
-                .flat_map(|dial| &dial.addresses)
-                .map(|url| (Some(url.as_str()), SITE_PURPOSE.to_owned())),
-        );
+        for url in dial.iter().flat_map(|dial| &dial.addresses) {
+            urls.push((Some(url.as_str()), SITE_PURPOSE.to_owned()));
+        }
 
         let mut servers = BTreeSet::from_iter(
             urls.into_iter()

@@ -24,7 +24,7 @@ use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
 use ringfort_cluster::last_words::PeerExits;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::repeats::RepeatCounter;
-use ringfort_observe::crash::{CrashId, Disk, Kind, Report};
+use ringfort_observe::crash::{CrashId, Disk, Kind, Report, Short};
 use ringfort_observe::event::Event;
 use ringfort_observe::{crash, event};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -272,9 +272,7 @@ impl CrashReports {
 
         let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
         let saving = worker::block_io("keeping a crash report", move || {
-            crashes
-                .keep(&report)
-                .and_then(|()| crashes.to_deliver(&report.id))
+            keep_for_delivery(&crashes, &report)
         });
         if let Err(error) = saving.await {
             tracing::error!(%error, "a crash report could not be kept");
@@ -439,16 +437,8 @@ impl CrashReports {
 
     /// Returns summaries of the reports that this node stores.
     pub async fn find_crashes(&self) -> DiagnosisResponse {
-        let reports = list(self.disk.dir())
-            .await
-            .map(|listing| listing.reports)
-            .unwrap_or_default();
-        DiagnosisResponse::Crashes(
-            reports
-                .iter()
-                .map(|short| Blob(short.encode().into()))
-                .collect(),
-        )
+        let listing = list(self.disk.dir()).await.unwrap_or_default();
+        DiagnosisResponse::Crashes(encode_all(&listing.reports))
     }
 
     /// Returns summaries of this node's stored reports that match `search`.
@@ -477,11 +467,7 @@ impl CrashReports {
         };
 
         DiagnosisResponse::CrashesFound {
-            reports: found
-                .reports
-                .iter()
-                .map(|short| Blob(short.encode().into()))
-                .collect(),
+            reports: encode_all(&found.reports),
             cut: found.cut,
         }
     }
@@ -501,6 +487,16 @@ impl CrashReports {
                 .map(|report| Blob(report.encode().into())),
         )
     }
+}
+
+/// Stores a report, and marks it as one that peers have yet to get.
+pub(crate) fn keep_for_delivery(crashes: &Crashes, report: &Report) -> io::Result<()> {
+    crashes.keep(report)?;
+    crashes.to_deliver(&report.id)
+}
+
+fn encode_all(reports: &[Short]) -> Vec<Blob> {
+    Vec::from_iter(reports.iter().map(|short| Blob(short.encode().into())))
 }
 
 pub async fn list(data: &Path) -> Result<Listing, NodeError> {

@@ -50,28 +50,24 @@ pub struct Check {
 }
 
 impl Check {
-    pub fn ok(name: &'static str, detail: impl Into<String>) -> Self {
+    fn new(name: &str, verdict: Verdict, detail: String) -> Self {
         Self {
             name: name.to_owned(),
-            verdict: Verdict::Ok,
-            detail: detail.into(),
+            verdict,
+            detail,
         }
+    }
+
+    pub fn ok(name: &'static str, detail: impl Into<String>) -> Self {
+        Self::new(name, Verdict::Ok, detail.into())
     }
 
     pub fn warn(name: &'static str, detail: impl Into<String>) -> Self {
-        Self {
-            name: name.to_owned(),
-            verdict: Verdict::Warn,
-            detail: detail.into(),
-        }
+        Self::new(name, Verdict::Warn, detail.into())
     }
 
     pub(crate) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
-        Self {
-            name: name.to_owned(),
-            verdict: Verdict::Fail,
-            detail: detail.into(),
-        }
+        Self::new(name, Verdict::Fail, detail.into())
     }
 }
 
@@ -107,6 +103,7 @@ impl Examination {
 }
 
 /// Counts and names damaged objects during a scan.
+#[derive(Default)]
 struct DamageTally {
     objects: u64,
     damaged: u64,
@@ -115,15 +112,6 @@ struct DamageTally {
 }
 
 impl DamageTally {
-    fn new() -> Self {
-        Self {
-            objects: 0,
-            damaged: 0,
-            listed_keys: Vec::new(),
-            unreadable: Vec::new(),
-        }
-    }
-
     fn check_object(&mut self, state: &State, index_key: &[u8], bytes: &[u8]) {
         self.objects += 1;
         let result = match IndexKey::parse(index_key) {
@@ -242,7 +230,7 @@ impl Doctor {
             let _index_failed = this.keys.wait_for_whole_index();
 
             let state = this.control.state();
-            let mut tally = DamageTally::new();
+            let mut tally = DamageTally::default();
             tally.add_gaps(&state, &this.store.gaps().all());
             for partition in PartitionId::all() {
                 let result = this.store.scan_raw(partition, &mut |index_key, bytes| {

@@ -129,21 +129,15 @@ impl EventWatcher {
                 Some(peer) => (peer.status, peer.reason),
                 None => (Status::Down, Reason::NoContact),
             };
-            let drained = drain_of(member).map(|drain| private(&drain.reason));
-            let name = member.name.clone();
-            let reason = reason.describe();
-            let addresses = member.addresses.clone();
-            (
-                *node,
-                MemberSnapshot {
-                    name,
-                    state: member.state,
-                    addresses,
-                    status,
-                    reason,
-                    drained,
-                },
-            )
+            let snapshot = MemberSnapshot {
+                name: member.name.clone(),
+                state: member.state,
+                addresses: member.addresses.clone(),
+                status,
+                reason: reason.describe(),
+                drained: drain_of(member).map(|drain| private(&drain.reason)),
+            };
+            (*node, snapshot)
         };
 
         let message::Status { leader, term, .. } = self.control.group.status();
@@ -165,18 +159,11 @@ impl EventWatcher {
 }
 
 fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
-    let Alarm {
-        since_ms,
-        cause,
-        to_do,
-        facts,
-        ..
-    } = alarm;
     AlarmSnapshot {
-        since_ms,
-        cause,
-        to_do,
-        resources: facts.resources,
+        since_ms: alarm.since_ms,
+        cause: alarm.cause,
+        to_do: alarm.to_do,
+        resources: alarm.facts.resources,
     }
 }
 
@@ -206,16 +193,12 @@ fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
 }
 
 fn layout_snapshot(state: &State) -> LayoutSnapshot {
-    let ring::Phases {
-        settled,
-        both,
-        read_next,
-    } = ring::phases_of(&state.layout);
+    let phases = ring::phases_of(&state.layout);
     LayoutSnapshot {
         planned: state.layout.planned,
-        settled,
-        both,
-        read_next,
+        settled: phases.settled,
+        both: phases.both,
+        read_next: phases.read_next,
     }
 }
 

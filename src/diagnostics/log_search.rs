@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::blackbox::BlackBox;
 use crate::logs;
 use crate::logs::LevelError;
-use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
 use ringfort_base::schema;
@@ -22,7 +21,6 @@ use ringfort_observe::logline::merge::NodeRecords;
 use ringfort_observe::logline::{Record, merge, text};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{
     DiagnosisRequest, DiagnosisResponse, LinesFound, LinesRequest,
@@ -36,7 +34,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::log_file::read::{LineFilter, Page, PageQuery, ReadFrom, Reader};
+use ringfort_store::log_file::read::{LineFilter, PageQuery, ReadFrom, Reader};
 
 /// How long a node searches its log for one page. With the round trip, this is less than a person
 /// notices. The next page continues the search.
@@ -52,6 +50,28 @@ pub struct LogQuery {
     /// Selects only lines before this key, beginning with the newest.
     pub before: Option<Key>,
     pub lines_max: usize,
+}
+
+impl LogQuery {
+    /// The request for a node's own lines. It reads forward from `after` if that is given, and
+    /// otherwise backward.
+    pub(crate) fn request(&self, after: Option<Key>) -> LinesRequest {
+        LinesRequest {
+            of: None,
+            search: self.search.clone(),
+            after,
+            before: self.before,
+            direction: direction_of(after),
+            lines_max: u32::try_from(self.lines_max).unwrap_or(u32::MAX),
+        }
+    }
+}
+
+fn direction_of(after: Option<Key>) -> Direction {
+    match after {
+        Some(_) => Direction::Forward,
+        None => Direction::Backward,
+    }
 }
 
 impl Default for LogQuery {
@@ -150,31 +170,21 @@ impl LogSearch {
         // Reject an invalid search before any node is asked.
         Filter::new(query.search.clone(), query.after, query.before)?;
 
-        let direction = if query.after.is_some() {
-            Direction::Forward
-        } else {
-            Direction::Backward
-        };
-        let nodes: Vec<NodeId> = match query.node {
-            Some(node) => vec![node],
-            None => self.log_nodes(),
-        };
-
-        let requests = nodes
-            .into_iter()
-            .map(|node| self.lines_of(node, query, direction, query.after));
+        let nodes = self.log_nodes(query.node).into_iter();
+        let requests = nodes.map(|node| self.lines_of(node, query.request(query.after)));
         let responses = join_all(requests).await;
-        Ok(self.merge_page(responses, direction, query.lines_max))
+        Ok(self.merge_page(responses, direction_of(query.after), query.lines_max))
     }
 
-    /// Returns the nodes to search if the query names none.
-    fn log_nodes(&self) -> Vec<NodeId> {
+    /// The nodes to ask: `only` if it is given, and otherwise all members.
+    fn log_nodes(&self, only: Option<NodeId>) -> Vec<NodeId> {
+        if let Some(node) = only {
+            return vec![node];
+        }
+
         let state = self.control.state();
-        let members = state
-            .members
-            .iter()
-            .filter(|(_, member)| member.state != MemberState::Removed);
-        let mut nodes: Vec<NodeId> = members.map(|(node, _)| *node).collect();
+        let mut nodes = Vec::from_iter(state.members.keys().copied());
+        nodes.retain(|node| state.member(*node).is_some());
         if nodes.is_empty() {
             nodes.push(self.cluster.who.node);
         }
@@ -183,25 +193,7 @@ impl LogSearch {
 
     /// Fetches the lines of one node, from the node itself or else from the most recent copy of its
     /// black box.
-    async fn lines_of(
-        &self,
-        node: NodeId,
-        query: &LogQuery,
-        direction: Direction,
-        after: Option<Key>,
-    ) -> NodeLines {
-        let lines_max = u32::try_from(query.lines_max).unwrap_or(u32::MAX);
-        let search = query.search.clone();
-        let before = query.before;
-        let mut request = LinesRequest {
-            of: None,
-            search,
-            after,
-            before,
-            direction,
-            lines_max,
-        };
-
+    async fn lines_of(&self, node: NodeId, mut request: LinesRequest) -> NodeLines {
         let failure = match self
             .cluster
             .diagnose_one(
@@ -242,19 +234,15 @@ impl LogSearch {
                 Ok(_) | Err(_) => None,
             });
 
-        match boxes.max_by_key(|(last, ..)| *last) {
-            Some((_, holder, found)) => NodeLines {
-                node,
-                found,
-                box_holder: Some(holder),
-                silent: Some(failure),
-            },
-            None => NodeLines {
-                node,
-                found: LinesFound::default(),
-                box_holder: None,
-                silent: Some(failure),
-            },
+        let (box_holder, found) = match boxes.max_by_key(|(last, ..)| *last) {
+            Some((_, holder, found)) => (Some(holder), found),
+            None => (None, LinesFound::default()),
+        };
+        NodeLines {
+            node,
+            found,
+            box_holder,
+            silent: Some(failure),
         }
     }
 
@@ -282,21 +270,16 @@ impl LogSearch {
             silent: reason,
         } in responses
         {
-            let LinesFound {
-                lines,
-                reached,
-                damaged: unreadable,
-                last,
-            } = found;
-            let records = lines
+            let records = found
+                .lines
                 .iter()
                 .filter_map(|line| Record::parse(&line.0))
                 .filter(|record| record.node == node);
             let records: Vec<Record> = records.map(text::plain_record).collect();
-            damaged += unreadable + lines.len().saturating_sub(records.len()) as u64;
+            damaged += found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
             parts.push(NodeRecords {
                 records,
-                reached: reached.map(Stamp),
+                reached: found.reached.map(Stamp),
             });
 
             if let Some(reason) = reason {
@@ -307,7 +290,7 @@ impl LogSearch {
                     from_box_on: box_holder,
                     from_box_on_name: box_holder.map(name),
                     box_until: box_holder
-                        .and(last)
+                        .and(found.last)
                         .map(|last| time::rfc3339(last.stamp.ms())),
                 });
             }
@@ -390,12 +373,7 @@ impl LogSearch {
             level,
             for_ms,
         };
-        let nodes = match node {
-            Some(node) => vec![node],
-            None => self.log_nodes(),
-        };
-
-        let requests = nodes.into_iter().map(|node| {
+        let requests = self.log_nodes(node).into_iter().map(|node| {
             let request = &request;
             async move {
                 match self
@@ -452,11 +430,7 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
     let filter =
         filter.map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidInput, error))?;
 
-    let last = reader
-        .tail(1)?
-        .first()
-        .and_then(|line| logline::head(&line.bytes))
-        .map(|head| head.key);
+    let last = logs::last_head(reader)?.map(|head| head.key);
     let end = match request.search.until_ms {
         Some(_) => u64::MAX,
         None => logs::open_end(
@@ -476,31 +450,24 @@ pub fn find(reader: &Reader, request: &LinesRequest) -> std::io::Result<LinesFou
         bytes_max: LOG_PAGE_BYTES_MAX,
         deadline: Some(time::mono() + LOG_SEARCH_BUDGET),
     };
-    let Page {
-        lines,
-        ended,
-        damaged,
-        reached,
-        ..
-    } = match request.direction {
+    let page = match request.direction {
         Direction::Forward => reader.page(ReadFrom::From(0), &page_query, &QueryFilter(&filter))?,
         Direction::Backward => reader.newest(&page_query, &QueryFilter(&filter))?,
     };
-    let lines = lines
-        .into_iter()
-        .map(|line| Blob(line.bytes.into()))
-        .collect();
 
     let search_start = match request.direction {
         Direction::Forward => filter.since(),
         Direction::Backward => filter.until(),
     };
     // A search that stopped before its first line has covered nothing.
-    let reached = (!ended).then_some(if reached == 0 { search_start } else { reached });
+    let reached = match page.reached {
+        0 => search_start,
+        reached => reached,
+    };
     Ok(LinesFound {
-        lines,
-        reached,
-        damaged,
+        lines: logs::to_blobs(page.lines),
+        reached: (!page.ended).then_some(reached),
+        damaged: page.damaged,
         last,
     })
 }
@@ -527,14 +494,11 @@ impl Follower {
 
     /// Returns the lines since the last call.
     pub async fn next(&mut self, search: &LogSearch) -> LogPage {
-        let nodes = match self.query.node {
-            Some(node) => vec![node],
-            None => search.log_nodes(),
-        };
+        let nodes = search.log_nodes(self.query.node);
 
         let requests = nodes.into_iter().map(|node| {
             let after = self.positions.get(&node).copied().unwrap_or(self.start);
-            search.lines_of(node, &self.query, Direction::Forward, Some(after))
+            search.lines_of(node, self.query.request(Some(after)))
         });
         let mut responses = join_all(requests).await;
 

@@ -19,6 +19,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::logs::stderr::StderrWriter;
+use ringfort_base::codec::Blob;
 use ringfort_base::flight::supervisor_log;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
@@ -26,12 +27,12 @@ use ringfort_base::time::{self, Uptime, WallTime};
 use ringfort_base::{flight, module_name};
 use ringfort_observe::flood::{Flood, Verdict};
 use ringfort_observe::logline;
-use ringfort_observe::logline::{Record, text};
+use ringfort_observe::logline::{Head, Record, text};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::cluster::LogClock;
-use ringfort_store::log_file::read::Reader;
+use ringfort_store::log_file::read::{Line, Reader};
 use ringfort_store::log_file::{Bounds, Mark, Writer};
 
 pub mod layer;
@@ -201,6 +202,24 @@ pub fn reader(dir: PathBuf) -> Reader {
     Reader::new(dir, read_mark)
 }
 
+/// The head of the newest line of a log.
+pub(crate) fn last_head(reader: &Reader) -> io::Result<Option<Head>> {
+    let last = reader.tail(1)?.pop();
+    Ok(last.and_then(|line| logline::head(&line.bytes)))
+}
+
+/// Appends a record to a log, without flushing it.
+pub(crate) fn append(writer: &mut Writer, record: &Record) -> io::Result<()> {
+    let line = record.encode();
+    writer.append(&read_mark(&line).unwrap_or_default(), &line)?;
+    Ok(())
+}
+
+/// Lines in the form in which they are sent to a peer.
+pub(crate) fn to_blobs(lines: Vec<Line>) -> Vec<Blob> {
+    Vec::from_iter(lines.into_iter().map(|line| Blob(line.bytes.into())))
+}
+
 /// Returns the last stamp for a search without an end. It excludes lines written while a clock was
 /// ahead, unless the search begins there. `box_end` is the last stamp in the black box of another
 /// node, whose clock may have been ahead until it ended.
@@ -249,7 +268,7 @@ impl Logs {
 
     /// Installs this log as the global subscriber, with `filter`.
     pub fn listen(&self, filter: &str) {
-        let (env, handle) = reload::Layer::new(build_filter(DEFAULT_DIRECTIVES, filter, &[]));
+        let (env, handle) = reload::Layer::new(build_filter(filter, &[]));
         let subscriber = Registry::default()
             .with(env)
             .with(layer::Layer::new(self.clone()));
@@ -354,11 +373,7 @@ impl Logs {
         };
         let writer = Writer::open(dir, bounds, read_mark)?;
 
-        let last = writer
-            .reader()
-            .tail(1)?
-            .first()
-            .and_then(|line| logline::head(&line.bytes));
+        let last = last_head(&writer.reader())?;
         if let Some(last) = last {
             self.observe_stamp(last.key.stamp);
         }
@@ -538,7 +553,7 @@ impl FilterState {
     fn apply(&self) {
         if let Some(handle) = &self.handle {
             // The reload fails only after logging has ended.
-            let _ended = handle.reload(build_filter(DEFAULT_DIRECTIVES, &self.base, &self.raised));
+            let _ended = handle.reload(build_filter(&self.base, &self.raised));
         }
     }
 }
@@ -564,13 +579,13 @@ fn is_journal(file: &impl AsFd) -> bool {
 }
 
 /// Joins the directives into a filter. If they are invalid, `info` replaces `base`.
-fn build_filter(defaults: &str, base: &str, raised: &[TemporaryLevel]) -> EnvFilter {
+fn build_filter(base: &str, raised: &[TemporaryLevel]) -> EnvFilter {
     let raised: String = raised
         .iter()
         .map(|raised| format!(",{}={}", raised.target, raised.level))
         .collect();
     let directives_with =
-        |base: &str| module_name::filter_for_code(&format!("{defaults},{base}{raised}"));
+        |base: &str| module_name::filter_for_code(&format!("{DEFAULT_DIRECTIVES},{base}{raised}"));
     EnvFilter::try_new(directives_with(base))
         .unwrap_or_else(|_invalid| EnvFilter::new(directives_with("info")))
 }

@@ -15,10 +15,10 @@ use serde::Serialize;
 
 use crate::blackbox::holders;
 use crate::doctor::offline;
-use crate::doctor::offline::OfflineError;
+use crate::doctor::offline::{OfflineError, failed};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
-use ringfort_base::time::{self, WallTime};
+use ringfort_base::time;
 use ringfort_cluster::peers::Lanes;
 use ringfort_control::recover;
 use ringfort_control::recover::SurvivorState;
@@ -29,13 +29,12 @@ use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire::Lane;
-use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::recovery::Recovery;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
-use ringfort_store::identity::peer::PeerFiles;
 use ringfort_store::identity::{Identity, peer};
 use ringfort_store::memory::{JournalState, MemoryFile};
 use ringfort_store::{identity, memory};
@@ -128,10 +127,6 @@ enum PeerResponse {
     Silent(String),
 }
 
-fn failed(error: impl std::fmt::Display) -> OfflineError {
-    OfflineError::Failed(error.to_string())
-}
-
 /// Examines the node in `data` and asks the other members. With `accept_loss`, the node then
 /// continues alone. An error means that nothing was changed.
 pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, OfflineError> {
@@ -166,12 +161,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<RecoveryOutcome, 
         return Ok(RecoveryOutcome::Surveyed(survey));
     }
 
-    let by = Attribution {
-        name: "local owner".to_owned(),
-        via: Via::Local,
-        from: None,
-        at_ms: WallTime::now().as_millis(),
-    };
+    let by = Caller::local().by();
     let recovery = Recovery {
         generation: survivor.state.generation.saturating_add(1),
         lost,
@@ -437,17 +427,13 @@ async fn probe_all(
         return Ok(BTreeMap::new());
     }
 
-    let PeerFiles {
-        authority,
-        certificate,
-        key,
-    } = peer::read(&dir.sub("identity"), identity).map_err(failed)?;
+    let files = peer::read(&dir.sub("identity"), identity).map_err(failed)?;
     let proof = PeerIdentity {
         cluster: identity.cluster,
         node: identity.node,
-        authority,
-        certificate,
-        key,
+        authority: files.authority,
+        certificate: files.certificate,
+        key: files.key,
     };
 
     // This node only makes outgoing calls, and advertises this address to nobody.

@@ -13,7 +13,6 @@ use ringfort_base::{release, schema};
 use ringfort_cluster::handoff::{Handoff, Progress};
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
-use ringfort_control::message;
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_proto::alarm_code::{CODES, Code};
 use ringfort_proto::cluster::ring::layout::Assignment;
@@ -195,20 +194,13 @@ impl StatusReporter {
     }
 
     fn control_view(&self) -> ControlView {
-        let message::Status {
-            leader,
-            term,
-            next,
-            generation,
-            contact_ms,
-            ..
-        } = self.control.group.status();
+        let status = self.control.group.status();
         ControlView {
-            leader,
-            term,
-            applied: next,
-            generation,
-            contact_ms,
+            leader: status.leader,
+            term: status.term,
+            applied: status.next,
+            generation: status.generation,
+            contact_ms: status.contact_ms,
         }
     }
 

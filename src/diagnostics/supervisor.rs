@@ -162,12 +162,18 @@ impl Supervisor<'_> {
         Ok(after_exit)
     }
 
-    fn spawn_worker(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
+    /// The command that starts this program as a child of the supervisor.
+    fn child_command(&self) -> io::Result<Command> {
         let mut command = Command::new(program::own()?);
         command
             .args(self.arguments)
             .env(WORKER_OF, std::process::id().to_string())
             .kill_on_drop(true);
+        Ok(command)
+    }
+
+    fn spawn_worker(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
+        let mut command = self.child_command()?;
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
         command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
@@ -262,6 +268,11 @@ impl Supervisor<'_> {
             ends_in_a_row,
             "the worker is started again after a pause"
         );
+        self.pause(pause).await
+    }
+
+    /// Pauses between two children. Returns the exit status if a stop is requested.
+    async fn pause(&mut self, pause: Duration) -> Option<u8> {
         tokio::select! {
             () = tokio::time::sleep(pause) => None,
             _stop = self.signals.stop_requested() => Some(Exit::Ok.code()),
@@ -305,14 +316,7 @@ impl Supervisor<'_> {
             };
 
             stop_requested |= signal == Signal::TERM;
-            let pid = worker
-                .id()
-                .and_then(|id| i32::try_from(id).ok())
-                .and_then(Pid::from_raw);
-            if let Some(pid) = pid {
-                // The worker may have just exited, in which case `wait` reports that next.
-                let _ended = rustix::process::kill_process(pid, signal);
-            }
+            send_signal(worker, signal);
         }
     }
 
@@ -328,14 +332,9 @@ impl Supervisor<'_> {
         let parcel =
             parcel.or_else(|_limited| flight::piped(&classify::brief(report.clone()).encode()));
 
-        let started = program::own().and_then(|binary| {
-            Command::new(binary)
-                .args(self.arguments)
-                .env(crash_sender::CRASH_SENDER, report.id.as_str())
-                .env(WORKER_OF, std::process::id().to_string())
-                .stdin(parcel?)
-                .kill_on_drop(true)
-                .spawn()
+        let started = self.child_command().and_then(|mut command| {
+            command.env(crash_sender::CRASH_SENDER, report.id.as_str());
+            command.stdin(parcel?).spawn()
         });
         match started {
             Ok(crash_sender) => self.crash_senders.push(crash_sender),
@@ -359,6 +358,14 @@ impl Supervisor<'_> {
             }
         };
         let _elapsed = tokio::time::timeout(CRASH_SENDER_BUDGET, wait_for_all).await;
+    }
+}
+
+fn send_signal(child: &Child, signal: Signal) {
+    let pid = child.id().and_then(|id| i32::try_from(id).ok());
+    if let Some(pid) = pid.and_then(Pid::from_raw) {
+        // The child may have just exited, in which case `wait` reports that next.
+        let _ended = rustix::process::kill_process(pid, signal);
     }
 }
 

@@ -148,11 +148,7 @@ impl Filter {
     }
 
     fn matches(&self, link: &Linked) -> bool {
-        let Linked {
-            entry,
-            reporters: reported_by,
-            ..
-        } = link;
+        let entry = &link.entry;
         let is_shared = entry
             .code
             .as_deref()
@@ -160,8 +156,8 @@ impl Filter {
             .is_some_and(Code::is_shared);
         let is_about = |node: NodeId| {
             entry.node == Some(node)
-                || (is_shared && reported_by.contains(&node))
-                || (entry.node.is_none() && **reported_by == [node])
+                || (is_shared && link.reporters.contains(&node))
+                || (entry.node.is_none() && link.reporters == [node])
         };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
             && self.node.is_none_or(is_about)
@@ -193,40 +189,26 @@ impl MergedTimeline {
         let skip = matching.len().saturating_sub(filter.limit);
 
         let view = |link: &&Linked| {
-            let Linked {
-                entry,
-                reporters: reported_by,
-                cause,
-                ends,
-            } = (*link).clone();
-            let at = time::rfc3339(entry.at_ms());
-            let Entry {
-                id,
-                kind,
-                node,
-                code,
-                by,
-                text,
-                facts,
-                ..
-            } = entry;
-            let cause_text = cause
+            let link = (*link).clone();
+            let at = time::rfc3339(link.entry.at_ms());
+            let cause_text = link
+                .cause
                 .as_deref()
                 .and_then(|cause| texts.get(cause))
                 .map(|text| (*text).to_owned());
             EntryView {
-                id,
+                id: link.entry.id,
                 at,
-                kind,
-                node,
-                code,
-                by,
-                text,
-                told_by: reported_by,
-                cause,
+                kind: link.entry.kind,
+                node: link.entry.node,
+                code: link.entry.code,
+                by: link.entry.by,
+                text: link.entry.text,
+                told_by: link.reporters,
+                cause: link.cause,
                 cause_text,
-                ends,
-                facts: Some(facts),
+                ends: link.ends,
+                facts: Some(link.entry.facts),
             }
         };
         TimelineView {
@@ -503,21 +485,18 @@ impl Timeline {
         until_ms: u64,
         unanswered: &mut BTreeMap<NodeId, String>,
     ) -> Vec<Vec<Entry>> {
-        let request = |of| DiagnosisRequest::Timeline {
-            of,
-            since_ms,
-            until_ms,
+        let responses = move |of| async move {
+            let request = DiagnosisRequest::Timeline {
+                of,
+                since_ms,
+                until_ms,
+            };
+            let own = self.timeline_response(of, since_ms, until_ms);
+            self.cluster.diagnose_all(&request, own).await
         };
 
         let mut entries = Vec::new();
-        for response in self
-            .cluster
-            .diagnose_all(
-                &request(None),
-                self.timeline_response(None, since_ms, until_ms),
-            )
-            .await
-        {
+        for response in responses(None).await {
             match response.found {
                 Ok(DiagnosisResponse::Timeline(lines)) => {
                     entries.push(parse_entries(response.node, &lines))
@@ -533,14 +512,7 @@ impl Timeline {
 
         // For nodes that did not respond, use the copies of their timelines that other nodes keep.
         for node in unanswered.keys() {
-            for response in self
-                .cluster
-                .diagnose_all(
-                    &request(Some(*node)),
-                    self.timeline_response(Some(*node), since_ms, until_ms),
-                )
-                .await
-            {
+            for response in responses(Some(*node)).await {
                 if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {
                     entries.push(parse_entries(*node, &lines));
                 }
@@ -553,49 +525,30 @@ impl Timeline {
 
 /// Converts an event to the form that it has on disk and between nodes.
 fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
-    let NumberedEvent {
-        seq,
-        stamp,
-        lost_before,
-        event,
-        ..
-    } = numbered.clone();
-    let Event {
-        kind,
-        node,
-        code,
-        text,
-        epoch,
-        by,
-        facts,
-    } = event;
-
-    let text = if lost_before > 0 {
-        format!("{text} ({lost_before} entries before this one are lost)")
-    } else {
-        text
+    let event = numbered.event.clone();
+    let text = match numbered.lost_before {
+        0 => event.text,
+        lost => format!("{} ({lost} entries before this one are lost)", event.text),
     };
     let id = EventId {
         node: reporter,
         start,
-        seq,
-    }
-    .to_string();
-    let kind = kind.name().to_owned();
-    let code = code.map(str::to_owned);
-    Entry {
-        id,
-        stamp,
+        seq: numbered.seq,
+    };
+
+    let entry = Entry {
+        id: id.to_string(),
+        stamp: numbered.stamp,
         reporter,
-        kind,
-        node,
-        code,
-        epoch,
-        by,
+        kind: event.kind.name().to_owned(),
+        node: event.node,
+        code: event.code.map(str::to_owned),
+        epoch: event.epoch,
+        by: event.by,
         text,
-        facts,
-    }
-    .to_record(start, seq)
+        facts: event.facts,
+    };
+    entry.to_record(start, numbered.seq)
 }
 
 /// The newest page of the lines from disk and from memory, which overlap. Either may reach further
@@ -632,9 +585,7 @@ fn append_records(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Re
     };
 
     for record in records {
-        let line = record.encode();
-        let mark = logs::read_mark(&line).unwrap_or_default();
-        log.append(&mark, &line)?;
+        logs::append(&mut log, record)?;
     }
     log.sync()?;
     Ok(log)

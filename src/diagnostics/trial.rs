@@ -258,9 +258,7 @@ impl Trials {
         }
         Ok(format!(
             "it listens for the app's pages at {}",
-            self.addresses
-                .web_url()
-                .ok_or_else(|| not_set("web_port"))?
+            required("web_port", self.addresses.web_url())?
         ))
     }
 
@@ -290,29 +288,22 @@ impl Trials {
                 .inspect(|_| self.outbox.clear_failures()),
             "hub" => test_hub(settings).await,
             "updates" => {
-                let vendor = settings
-                    .vendor
-                    .clone()
-                    .ok_or_else(|| not_set("update_url"))?;
+                let vendor = required("update_url", settings.vendor.clone())?;
                 probe_vendor(vendor, Vendor::probe_release_list).await
             }
             "snmp" => {
-                let master = settings
-                    .snmp
-                    .as_ref()
-                    .ok_or_else(|| not_set("snmp_master"))?;
+                let master = required("snmp_master", settings.snmp.as_ref())?;
                 Ok(snmp::test_master(master).await?)
             }
             "syslog" => {
-                let server = settings
-                    .syslog
-                    .as_ref()
-                    .ok_or_else(|| not_set("syslog_url"))?;
+                let server = required("syslog_url", settings.syslog.as_ref())?;
                 Ok(syslog::test_server(server, &self.cluster.who.name).await?)
             }
             "oidc" => Ok(self.sign_on.test().await?),
             "calls" => Ok(self.contacts.test(settings).await?),
-            "address" if settings.cluster_names.is_empty() => Err(not_set("cluster_names")),
+            "address" if settings.cluster_names.is_empty() => Err(TrialError::NotSet {
+                key: "cluster_names",
+            }),
             "address" => self.test_cluster_names().await,
             "web" => self.test_web(settings).await,
             "cors" => Ok(format!(
@@ -324,10 +315,7 @@ impl Trials {
     }
 
     async fn test_mail(&self, settings: &Settings) -> Result<String, TrialError> {
-        let mail = settings
-            .mail
-            .as_ref()
-            .ok_or_else(|| not_set("mail_server"))?;
+        let mail = required("mail_server", settings.mail.as_ref())?;
 
         let mut alarms = mail
             .of_alarms
@@ -368,8 +356,9 @@ async fn test_job_access(settings: &Settings) -> Result<String, TrialError> {
     ))
 }
 
-fn not_set(key: &'static str) -> TrialError {
-    TrialError::NotSet { key }
+/// The value of a setting that a test needs.
+fn required<T>(key: &'static str, value: Option<T>) -> Result<T, TrialError> {
+    value.ok_or(TrialError::NotSet { key })
 }
 
 fn format_list(items: &[String]) -> String {
@@ -397,18 +386,8 @@ async fn test_hub(settings: &Settings) -> Result<String, TrialError> {
     if let Some(client) = settings.hub.client.clone() {
         return Ok(worker::block("trying a setting", move || Ok(client.probe())).await??);
     }
-    test_recipients(
-        settings,
-        "hub_url",
-        vec![
-            settings
-                .hub
-                .mail_to
-                .clone()
-                .ok_or_else(|| not_set("hub_url"))?,
-        ],
-    )
-    .await
+    let to = required("hub_url", settings.hub.mail_to.clone())?;
+    test_recipients(settings, "hub_url", vec![to]).await
 }
 
 /// Checks that the relay accepts the recipients `to`, which come from the setting `key`.

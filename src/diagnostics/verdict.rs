@@ -188,11 +188,7 @@ impl Evidence<'_> {
         let mut sentences = vec![requests];
 
         if let Some(summary) = self.summarize_alarms() {
-            let is_critical = self
-                .alarms
-                .iter()
-                .any(|alarm| alarm.severity == Severity::Critical);
-            state = state.max(if is_critical {
+            state = state.max(if self.has_critical_alarm() {
                 State::Failing
             } else {
                 State::Degraded
@@ -269,12 +265,7 @@ impl Evidence<'_> {
             counted
         } else if has_alarm(Code::AccessRefused) || has_alarm(Code::RequestsRefused) {
             overridden(State::Degraded, "Some requests are refused.")
-        } else if has_alarm(Code::AppFailing)
-            || self
-                .alarms
-                .iter()
-                .any(|alarm| alarm.severity == Severity::Critical)
-        {
+        } else if has_alarm(Code::AppFailing) || self.has_critical_alarm() {
             overridden(State::Degraded, "Requests may fail.")
         } else if self.uncounted.is_empty() {
             counted
@@ -288,6 +279,12 @@ impl Evidence<'_> {
                 ),
             )
         }
+    }
+
+    fn has_critical_alarm(&self) -> bool {
+        self.alarms
+            .iter()
+            .any(|alarm| alarm.severity == Severity::Critical)
     }
 
     fn uncounted_machine_that_refuses(&self) -> Option<&str> {

@@ -41,7 +41,7 @@ impl Alarms {
         );
 
         Some(groups::add_facts(
-            Finding::new(Code::AccessRefused, self.own_subject(), cause, to_do),
+            self.own_finding(Code::AccessRefused, cause, to_do),
             failing,
             &self.control.state(),
         ))

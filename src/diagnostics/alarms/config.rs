@@ -22,12 +22,7 @@ impl Alarms {
         );
         let to_do = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
                      `RestrictAddressFamilies=`); then restart it.";
-        Some(Finding::new(
-            Code::ConfigRefused,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::ConfigRefused, cause, to_do))
     }
 
     fn invalid_config(&self) -> Option<Finding> {
@@ -38,11 +33,6 @@ impl Alarms {
         );
         let to_do = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service \
             before that.";
-        Some(Finding::new(
-            Code::ConfigRefused,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::ConfigRefused, cause, to_do))
     }
 }

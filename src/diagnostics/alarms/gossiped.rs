@@ -24,14 +24,9 @@ impl Alarms {
             .filter_map(|alarm| alarm.gossiped_by)
             .collect();
         let requests = reporters.into_iter().map(|node| async move {
-            (
-                node,
-                self.cluster
-                    .diagnose_one(node, &DiagnosisRequest::Alarms, async {
-                        self.alarms_response()
-                    })
-                    .await,
-            )
+            let own = async { self.alarms_response() };
+            let request = DiagnosisRequest::Alarms;
+            (node, self.cluster.diagnose_one(node, &request, own).await)
         });
 
         for (node, response) in join_all(requests).await {

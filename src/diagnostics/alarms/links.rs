@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_ROUND_TRIP_MAX, CONTROL_THROUGHPUT_MIN, FLAPS_WINDOW};
-use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
@@ -37,12 +37,7 @@ pub(super) fn broken_link(
     );
     let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
         then, the failure of one more machine may stop requests.";
-    Some(Finding::new(
-        Code::LinkBroken,
-        Subject::Node(node),
-        cause,
-        to_do,
-    ))
+    Some(Finding::of_node(Code::LinkBroken, node, cause, to_do))
 }
 
 /// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that
@@ -65,12 +60,7 @@ pub(super) fn flapping_link(
         FLAPS_WINDOW.as_secs()
     );
     let to_do = "Look for a firewall, a proxy or an inspection of packets between the two, then at the cable and the switch.";
-    Some(Finding::new(
-        Code::LinkFlaps,
-        Subject::Node(node),
-        cause,
-        to_do,
-    ))
+    Some(Finding::of_node(Code::LinkFlaps, node, cause, to_do))
 }
 
 /// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in
@@ -94,12 +84,7 @@ pub(super) fn slow_link(
     );
     let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
         at what else runs on both machines.";
-    Some(Finding::new(
-        Code::LinkSlow,
-        Subject::Node(node),
-        cause,
-        to_do,
-    ))
+    Some(Finding::of_node(Code::LinkSlow, node, cause, to_do))
 }
 
 /// Describes how slow a link is. Returns `None` if it is fast enough.
@@ -150,9 +135,8 @@ pub(super) fn flapping_members<'n>(
         .filter(|(_, suspicions)| **suspicions >= FLAPS_MIN)
         .collect();
     let to_do = "Look at its cable, its port and the switch, and at what else runs on it.";
-    let finding = |node: NodeId, cause: String| {
-        Finding::new(Code::MemberFlaps, Subject::Node(node), cause, to_do)
-    };
+    let finding =
+        |node: NodeId, cause: String| Finding::of_node(Code::MemberFlaps, node, cause, to_do);
 
     if flapping.len() > 1 && flapping.len() == suspicions.len() {
         let cause = format!(

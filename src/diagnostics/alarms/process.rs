@@ -45,12 +45,7 @@ impl Alarms {
              stored is safe."
         );
         let to_do = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
-        Some(Finding::new(
-            Code::FilesUsedUp,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::FilesUsedUp, cause, to_do))
     }
 
     fn lacks_threads(&self) -> Option<Finding> {
@@ -68,12 +63,7 @@ impl Alarms {
              Requests are slow or get no answer. Stored data is safe."
         );
         let to_do = "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
-        Some(Finding::new(
-            Code::ThreadsUsedUp,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::ThreadsUsedUp, cause, to_do))
     }
 
     fn lacks_memory(&self) -> Option<Finding> {
@@ -93,12 +83,7 @@ impl Alarms {
         );
         let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
                      (`MemoryHigh=`, `MemoryMax=`).";
-        Some(Finding::new(
-            Code::MemoryShort,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::MemoryShort, cause, to_do))
     }
 
     fn program_replaced(&self) -> Option<Finding> {
@@ -119,12 +104,7 @@ impl Alarms {
              restarts. Stored data is safe.",
             release::own()
         );
-        Some(Finding::new(
-            Code::ProgramReplaced,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::ProgramReplaced, cause, to_do))
     }
 
     fn lacks_processor(&self) -> Option<Finding> {
@@ -146,12 +126,7 @@ impl Alarms {
                 );
                 let to_do =
                     "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
-                return Some(Finding::new(
-                    Code::Starved,
-                    self.own_subject(),
-                    cause,
-                    to_do,
-                ));
+                return Some(self.own_finding(Code::Starved, cause, to_do));
             }
         }
 
@@ -166,11 +141,6 @@ impl Alarms {
             self.clients.describe_dominant_client()
         );
         let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
-        Some(Finding::new(
-            Code::Starved,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::Starved, cause, to_do))
     }
 }

@@ -7,7 +7,7 @@ use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::SILENCE_SUSPECT_AFTER;
 use ringfort_base::time::{SteadyTime, millis};
-use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
@@ -69,12 +69,7 @@ impl Alarms {
             );
             let to_do = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
                 only this machine has are lost.";
-            return Some(Finding::new(
-                Code::ControlDiverged,
-                self.own_subject(),
-                cause,
-                to_do,
-            ));
+            return Some(self.own_finding(Code::ControlDiverged, cause, to_do));
         };
 
         let buckets = state.buckets_from(first);
@@ -100,12 +95,7 @@ impl Alarms {
         let to_do = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
             run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
             first.";
-        Some(Finding::new(
-            Code::ControlDiverged,
-            self.own_subject(),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::ControlDiverged, cause, to_do))
     }
 }
 
@@ -115,7 +105,7 @@ fn no_leader() -> Finding {
         again only after the others have elected a leader.";
     let to_do = "Start any machine that is down, and see the alarms about links. If none applies, stop one machine, an \
         undamaged one if there is one, and run `ringfort recover control` there while the others run.";
-    let finding = Finding::new(Code::NoControl, Subject::Cluster, cause.to_owned(), to_do);
+    let finding = Finding::of_cluster(Code::NoControl, cause.to_owned(), to_do);
     Finding {
         raise_delay_ms: millis(NO_LEADER_GRACE),
         ..finding
@@ -140,12 +130,7 @@ fn voter_findings(
         );
         let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
             ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
-        found.push(Finding::new(
-            Code::NoControl,
-            Subject::Cluster,
-            cause,
-            to_do,
-        ));
+        found.push(Finding::of_cluster(Code::NoControl, cause, to_do));
     }
 
     for voter in &missing {
@@ -154,12 +139,7 @@ fn voter_findings(
             node_label(state, *voter)
         );
         let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
-        found.push(Finding::new(
-            Code::VoterLost,
-            Subject::Node(*voter),
-            cause,
-            to_do,
-        ));
+        found.push(Finding::of_node(Code::VoterLost, *voter, cause, to_do));
     }
     found
 }
@@ -220,7 +200,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
             "{leading_clause}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
              {need} complete copies and has only {owners}.{reassurance}"
         );
-        return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
+        return Some(Finding::of_cluster(Code::NoQuorum, cause, to_do));
     }
 
     // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way,
@@ -231,12 +211,7 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
             "{leading_clause}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
              machines that are up. Nothing is lost."
         );
-        return Some(Finding::new(
-            Code::QuorumAtRisk,
-            Subject::Cluster,
-            cause,
-            to_do,
-        ));
+        return Some(Finding::of_cluster(Code::QuorumAtRisk, cause, to_do));
     }
     None
 }

@@ -31,9 +31,8 @@ impl Alarms {
             .chain(share.as_ref().map(|share| describe(share, &state)))
             .collect();
 
-        let finding = Finding::new(
+        let finding = self.own_finding(
             Code::RequestsRefused,
-            self.own_subject(),
             cause.join(" ") + &top_clients,
             advice(code, fault),
         );

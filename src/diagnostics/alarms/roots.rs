@@ -82,12 +82,7 @@ impl Alarms {
         };
 
         let to_do = format!("If it was renamed, put it back. {advice_if_deleted}");
-        Some(Finding::new(
-            Code::FilesGone,
-            Subject::Node(self.cluster.who.node),
-            cause,
-            to_do,
-        ))
+        Some(self.own_finding(Code::FilesGone, cause, to_do))
     }
 }
 

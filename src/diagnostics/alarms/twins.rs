@@ -2,7 +2,7 @@
 
 use crate::alarms::Alarms;
 use ringfort_net::peer::twins::DuplicateNode;
-use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::alarm::Finding;
 use ringfort_proto::alarm_code::Code;
 
 impl Alarms {
@@ -23,7 +23,7 @@ impl Alarms {
             );
             let to_do = "Stop the copy, and never start it again. If the original is refused, restart the original \
                 after that.";
-            Finding::new(Code::Twin, Subject::Node(node), cause, to_do)
+            Finding::of_node(Code::Twin, node, cause, to_do)
         };
         self.membership
             .twins()

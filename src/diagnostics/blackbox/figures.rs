@@ -11,13 +11,11 @@ use std::time::{Duration, Instant};
 use crate::blackbox::{BlackBox, LOGS};
 use crate::latency::quantile_us;
 use crate::logs;
-use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, RUNTIME_BEAT};
 use ringfort_base::time;
 use ringfort_observe::alarm::detect;
 use ringfort_observe::figures::{Figure, FigureSample};
-use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisResponse;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::drill::spare;
@@ -129,12 +127,7 @@ impl BlackBox {
 
         let read = worker::block_io("reading a log", move || logs::reader(dir).tail(lines_max));
         read.await.map_or(DiagnosisResponse::Nothing, |lines| {
-            DiagnosisResponse::LogTail(
-                lines
-                    .into_iter()
-                    .map(|line| Blob(line.bytes.into()))
-                    .collect(),
-            )
+            DiagnosisResponse::LogTail(logs::to_blobs(lines))
         })
     }
 }
@@ -219,9 +212,7 @@ fn append_sample(
             .filter_map(|(figure, value)| Some((figure, value? as f64))),
     );
 
-    let line = sample.to_record(node, log.next_number).encode();
-    let mark = logs::read_mark(&line).unwrap_or_default();
-    log.writer.append(&mark, &line)?;
+    logs::append(&mut log.writer, &sample.to_record(node, log.next_number))?;
     // A sync is not needed, because the watchers get the line before a disk would.
     log.writer.flush()?;
     log.next_number += 1;
@@ -230,11 +221,7 @@ fn append_sample(
 
 fn open(dir: PathBuf) -> io::Result<FiguresLog> {
     let writer = Writer::open(&dir, BOUNDS, logs::read_mark)?;
-    let last = writer
-        .reader()
-        .tail(1)?
-        .first()
-        .and_then(|line| logline::head(&line.bytes));
+    let last = logs::last_head(&writer.reader())?;
     Ok(FiguresLog {
         writer,
         next_number: last.map_or(1, |last| last.key.n + 1),

@@ -13,7 +13,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX};
 use ringfort_base::{sort, time};
-use ringfort_observe::logline;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_runtime::worker;
 use ringfort_store::crashes::Crashes;
@@ -148,10 +147,8 @@ fn list_boxes(peers: &Path, crashes: &Crashes) -> Vec<StoredBox> {
         .map(|(of, dir)| {
             let logs = LOGS.map(|log| dir.join(log));
             let last_stamp = |log: &std::path::PathBuf| {
-                let tail = logs::reader(log.clone()).tail(1).ok()?;
-                tail.first()
-                    .and_then(|line| logline::head(&line.bytes))
-                    .map(|head| head.key.stamp)
+                let head = logs::last_head(&logs::reader(log.clone())).ok()??;
+                Some(head.key.stamp)
             };
             StoredBox {
                 of,

@@ -20,6 +20,60 @@ use ringfort_observe::outcomes::traffic::duration_text;
 const CHART_WIDTH: f64 = 600.0;
 const CHART_HEIGHT: f64 = 60.0;
 
+/// Declares a table: its id, its title, the name of a document, the pointer to its array, and its
+/// columns. The columns have the form `Heading=/pointer`, and are separated by `|`.
+type Section = (
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static str,
+);
+
+const CHECKS: Section = (
+    "checks",
+    "What its disk shows at a first look",
+    "rescue",
+    "/checks",
+    "What=/name|Verdict=/verdict|Found=/detail",
+);
+const REFUSED: Section = (
+    "refused",
+    "Refused requests",
+    "refused",
+    "/refused",
+    "Code=/code|Token=/token|The token is=/token_state|Bucket=/bucket|Count=/count|First=/first|\
+     Last=/last|Last from=/from|Keeps failing=/keeps_failing|Last request=/route|Reason=/reason",
+);
+const OUTAGES: Section = (
+    "outages",
+    "Outages of the last 30 days",
+    "availability",
+    "/outages",
+    "Began=/at|Seconds=/seconds|Cause=/cause",
+);
+const MACHINES: Section = (
+    "machines",
+    "Machines",
+    "members",
+    "/members",
+    "Machine=/name|State=/state|Since=/since|Serves=/serving|Why=/reason|Release=/release",
+);
+const TIMELINE: Section = (
+    "timeline",
+    "What changed in the last three days",
+    "timeline",
+    "/entries",
+    "When=/at|What=/text|Because of=/cause_text|By=/by",
+);
+const VIEWS: Section = (
+    "views",
+    "How alike the machines are",
+    "copies",
+    "/nodes",
+    "Machine=/name|Verdict=/verdict|Differs in=/differs_in|Differing keys=/differing",
+);
+
 #[derive(Template)]
 #[template(path = "bundle/report.html")]
 struct Report<'d> {
@@ -39,6 +93,17 @@ struct Table {
     title: String,
     head: Vec<&'static str>,
     rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    fn new(id: &'static str, title: &str, head: &[&'static str], rows: Vec<Vec<String>>) -> Self {
+        Self {
+            id,
+            title: title.to_owned(),
+            head: head.to_vec(),
+            rows,
+        }
+    }
 }
 
 struct Chart {
@@ -92,68 +157,18 @@ pub fn render(
 /// The tables of the report in the order in which it shows them, without the empty ones.
 fn all_tables(documents: &Documents) -> Vec<Table> {
     let mut tables = vec![
-        table(
-            "checks",
-            "What its disk shows at a first look",
-            documents,
-            "rescue",
-            "/checks",
-            &[
-                ("What", "/name"),
-                ("Verdict", "/verdict"),
-                ("Found", "/detail"),
-            ],
-        ),
-        table(
-            "machines",
-            "Machines",
-            documents,
-            "members",
-            "/members",
-            &[
-                ("Machine", "/name"),
-                ("State", "/state"),
-                ("Since", "/since"),
-                ("Serves", "/serving"),
-                ("Why", "/reason"),
-                ("Release", "/release"),
-            ],
-        ),
-        links_table(documents),
-        table(
-            "timeline",
-            "What changed in the last three days",
-            documents,
-            "timeline",
-            "/entries",
-            &[
-                ("When", "/at"),
-                ("What", "/text"),
-                ("Because of", "/cause_text"),
-                ("By", "/by"),
-            ],
-        ),
-        table(
-            "views",
-            "How alike the machines are",
-            documents,
-            "copies",
-            "/nodes",
-            &[
-                ("Machine", "/name"),
-                ("Verdict", "/verdict"),
-                ("Differs in", "/differs_in"),
-                ("Differing keys", "/differing"),
-            ],
-        ),
+        table(documents, CHECKS),
+        table(documents, REFUSED),
+        table(documents, OUTAGES),
+        task_runs(documents),
     ];
-
-    tables.splice(
-        1..1,
-        usage_tables(documents)
-            .into_iter()
-            .chain(features::tables(documents)),
-    );
+    tables.extend(features::tables(documents));
+    tables.extend([
+        table(documents, MACHINES),
+        links_table(documents),
+        table(documents, TIMELINE),
+        table(documents, VIEWS),
+    ]);
     for machine in list(documents, "machines", "/machines") {
         tables.push(machine_table(machine));
     }
@@ -180,62 +195,26 @@ fn availability(documents: &Documents) -> String {
     )
 }
 
-/// The tables of refused requests, outages and the runs of tasks.
-fn usage_tables(documents: &Documents) -> [Table; 3] {
-    let refused = [
-        ("Code", "/code"),
-        ("Token", "/token"),
-        ("The token is", "/token_state"),
-        ("Bucket", "/bucket"),
-        ("Count", "/count"),
-        ("First", "/first"),
-        ("Last", "/last"),
-        ("Last from", "/from"),
-        ("Keeps failing", "/keeps_failing"),
-        ("Last request", "/route"),
-        ("Reason", "/reason"),
-    ];
-    let outages = [
-        ("Began", "/at"),
-        ("Seconds", "/seconds"),
-        ("Cause", "/cause"),
-    ];
+fn task_runs(documents: &Documents) -> Table {
+    let head = ["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
+    let pointers = ["/at", "/verdict", "/failure", "/by", "/took_ms"];
+    let rows = run_rows(list(documents, "tasks", "/tasks"), &pointers);
+    Table::new("tasks", "Latest runs of tasks", &head, rows)
+}
 
-    let runs = list(documents, "tasks", "/tasks").iter().flat_map(|task| {
-        let cells =
-            |run| ["/at", "/verdict", "/failure", "/by", "/took_ms"].map(|at| text(run, at));
-        items(task, "/runs").iter().map(move |run| {
-            [text(task, "/name")]
-                .into_iter()
-                .chain(cells(run))
-                .collect()
-        })
-    });
-    let head = vec!["Task", "Due", "Outcome", "Why", "By", "Took, ms"];
-    [
-        table(
-            "refused",
-            "Refused requests",
-            documents,
-            "refused",
-            "/refused",
-            &refused,
-        ),
-        table(
-            "outages",
-            "Outages of the last 30 days",
-            documents,
-            "availability",
-            "/outages",
-            &outages,
-        ),
-        Table {
-            id: "tasks",
-            title: "Latest runs of tasks".to_owned(),
-            head,
-            rows: runs.collect(),
-        },
-    ]
+/// A row for each run of some tasks or sources: the name of its owner, then its own cells.
+fn run_rows(owners: &[Value], pointers: &[&str]) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for owner in owners {
+        for run in items(owner, "/runs") {
+            rows.push([cells(owner, &["/name"]), cells(run, pointers)].concat());
+        }
+    }
+    rows
+}
+
+fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
+    pointers.iter().map(|at| text(row, at)).collect()
 }
 
 /// The data that is missing because machines did not answer.
@@ -291,7 +270,7 @@ fn links_table(documents: &Documents) -> Table {
                 ]
             })
         });
-    let head = vec![
+    let head = [
         "From",
         "To",
         "State",
@@ -300,24 +279,17 @@ fn links_table(documents: &Documents) -> Table {
         "Breaks in a minute",
         "Last try to connect",
     ];
-    Table {
-        id: "links",
-        title: "What each machine sees of the others".to_owned(),
-        head,
-        rows: rows.collect(),
-    }
+    let title = "What each machine sees of the others";
+    Table::new("links", title, &head, rows.collect())
 }
 
-/// Builds a table with one row for each item of the array at the pointer `at` in `document`. Each
-/// column is a heading and a pointer into the item.
-fn table(
-    id: &'static str,
-    title: &str,
-    documents: &Documents,
-    document: &str,
-    at: &str,
-    columns: &[(&'static str, &str)],
-) -> Table {
+/// A table with a row for each item of the section's array.
+fn table(documents: &Documents, (id, title, document, at, columns): Section) -> Table {
+    let columns = columns
+        .split('|')
+        .filter_map(|column| column.split_once('='));
+    let (head, pointers): (Vec<_>, Vec<_>) = columns.unzip();
+
     let cell = |item: &Value, at: &str| match (document, at) {
         ("members", "/state") => Liveness::from_name(&text(item, at)).label().to_owned(),
         ("outcomes", "/mean_ms") => item
@@ -333,14 +305,9 @@ fn table(
         _ => text(item, at),
     };
 
-    let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();
+    let row = |item: &Value| pointers.iter().map(|at| cell(item, at)).collect();
     let rows = list(documents, document, at).iter().map(row).collect();
-    Table {
-        id,
-        title: title.to_owned(),
-        head: columns.iter().map(|(head, _)| *head).collect(),
-        rows,
-    }
+    Table::new(id, title, &head, rows)
 }
 
 /// The internal state of a machine. Of the configuration it shows only values that differ from the
@@ -379,37 +346,20 @@ fn machine_table(machine: &Value) -> Table {
             .filter_map(|(label, size)| Some(vec![label, size?, String::new()])),
     );
 
-    let config = machine
-        .pointer("/config")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
+    let config = items(machine, "/config").iter();
     for entry in config.filter(|entry| text(entry, "/source") != "default") {
-        rows.push(vec![
-            text(entry, "/key"),
-            text(entry, "/value"),
-            text(entry, "/source"),
-        ]);
+        rows.push(cells(entry, &["/key", "/value", "/source"]));
     }
 
-    let last = machine
-        .pointer("/log")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten();
-    for line in last {
+    for line in items(machine, "/log") {
         rows.push(vec![
             "Last lines".to_owned(),
             format_line(line),
             String::new(),
         ]);
     }
-    Table {
-        id: "",
-        title: format!("Inside {name}"),
-        head: vec!["What", "Value", "From"],
-        rows,
-    }
+    let head = ["What", "Value", "From"];
+    Table::new("", &format!("Inside {name}"), &head, rows)
 }
 
 /// Each chart has a title, its field in `figures`, its field in the last minutes of a machine that
@@ -513,8 +463,7 @@ fn crashes(documents: &Documents) -> Vec<CrashSection> {
         ),
         lines: ["/backtrace", "/kernel", "/threads", "/events", "/log"]
             .into_iter()
-            .filter_map(|at| report.pointer(at).and_then(Value::as_array))
-            .flatten()
+            .flat_map(|at| items(report, at))
             .map(|line| text(line, ""))
             .collect(),
     };

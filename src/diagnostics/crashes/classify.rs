@@ -292,33 +292,20 @@ mod tests {
         }
     }
 
-    fn classify(
-        raw: i32,
-        killed_by_watchdog: bool,
-        out_of_memory: Option<Option<u64>>,
-        crash_context: &CrashContext,
-    ) -> (Kind, String) {
-        let status = Some(ExitStatus::from_raw(raw));
+    fn exited(raw: i32, crash_context: &CrashContext) -> ExitFindings<'_> {
         ExitFindings {
-            status,
-            killed_by_watchdog,
-            out_of_memory,
+            status: Some(ExitStatus::from_raw(raw)),
             ..nothing(crash_context)
         }
-        .classify()
     }
 
     #[test]
     fn signal_9_is_from_outside_only_where_the_kernel_killed_nothing_for_memory() {
         let crash_context = CrashContext::default();
         let of = |no_oom_kill| {
-            ExitFindings {
-                status: Some(ExitStatus::from_raw(9)),
-                no_oom_kill,
-                ..nothing(&crash_context)
-            }
-            .classify()
-            .1
+            let mut found = exited(9, &crash_context);
+            found.no_oom_kill = no_oom_kill;
+            found.classify().1
         };
         assert!(
             of(true).contains("a person or a program killed it"),
@@ -332,12 +319,8 @@ mod tests {
     fn the_reason_names_the_limit_that_refused_threads() {
         let crash_context = CrashContext::default();
         let of = |thread_limit| {
-            let status = Some(ExitStatus::from_raw(70 << 8));
-            let found = ExitFindings {
-                status,
-                thread_limit,
-                ..nothing(&crash_context)
-            };
+            let mut found = exited(70 << 8, &crash_context);
+            found.thread_limit = thread_limit;
             found.classify().1
         };
         assert!(!of(None).contains("threads"));
@@ -348,14 +331,9 @@ mod tests {
     fn the_reason_of_an_abort_names_the_address_space_limit() {
         let crash_context = CrashContext::default();
         let of = |raw, address_limit| {
-            let status = Some(ExitStatus::from_raw(raw));
-            ExitFindings {
-                status,
-                address_limit,
-                ..nothing(&crash_context)
-            }
-            .classify()
-            .1
+            let mut found = exited(raw, &crash_context);
+            found.address_limit = address_limit;
+            found.classify().1
         };
         assert!(
             of(6, Some(700 << 20)).contains("limited to 700 MiB (`LimitAS="),
@@ -459,7 +437,10 @@ mod tests {
             ),
         ];
         for (raw, killed_by_watchdog, out_of_memory, crash_context, kind, part) in cases {
-            let (actual, reason) = classify(raw, killed_by_watchdog, out_of_memory, crash_context);
+            let mut found = exited(raw, crash_context);
+            found.killed_by_watchdog = killed_by_watchdog;
+            found.out_of_memory = out_of_memory;
+            let (actual, reason) = found.classify();
             assert!(
                 actual == kind,
                 "{raw} {killed_by_watchdog}: {actual:?} {reason}"
@@ -478,14 +459,9 @@ mod tests {
             ..CrashContext::default()
         };
         let classify = |code: i32, file_limit| {
-            let status = ExitStatus::from_raw(code << 8);
-            ExitFindings {
-                status: Some(status),
-                file_limit,
-                ..nothing(&crash_context)
-            }
-            .classify()
-            .1
+            let mut found = exited(code << 8, &crash_context);
+            found.file_limit = file_limit;
+            found.classify().1
         };
         let reason = classify(74, Some(16_384));
         assert!(reason.contains("files larger than 16384 bytes"), "{reason}");

@@ -69,14 +69,10 @@ fn handle_panic(panic: &PanicHookInfo<'_>) {
 }
 
 fn describe(panic: &PanicHookInfo<'_>) -> String {
-    let payload = panic.payload();
-    let text = payload.downcast_ref::<&str>().copied();
-    let text = text
-        .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("no message");
+    let text = panic.payload_as_str().unwrap_or("no message");
 
     match panic.location() {
-        Some(at) => format!("{text} ({}:{}:{})", at.file(), at.line(), at.column()),
+        Some(at) => format!("{text} ({at})"),
         None => text.to_owned(),
     }
 }

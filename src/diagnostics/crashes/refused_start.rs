@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::crashes::{classify, crash_sender};
+use crate::crashes::{classify, crash_sender, keep_for_delivery};
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::CrashContext;
 use ringfort_base::limits::CRASH_SENDER_BUDGET;
@@ -115,12 +115,7 @@ fn store_unless_repeated(data: &Path, report: Report) -> Option<Report> {
     // Only the directory's owner stores the report, because it could not remove files that root
     // wrote there.
     let is_ours = peer_list.uid() == rustix::process::geteuid().as_raw();
-    if is_ours
-        && crashes
-            .keep(&report)
-            .and_then(|()| crashes.to_deliver(&report.id))
-            .is_ok()
-    {
+    if is_ours && keep_for_delivery(&crashes, &report).is_ok() {
         return Some(report);
     }
 

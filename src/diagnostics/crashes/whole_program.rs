@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use crate::crashes::classify;
+use crate::crashes::{classify, keep_for_delivery};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time;
 use ringfort_observe::crash;
@@ -58,10 +58,7 @@ pub fn report(
 
     let crashes = Crashes::of(data);
     let report = report.finish();
-    if let Err(error) = crashes
-        .keep(&report)
-        .and_then(|()| crashes.to_deliver(&report.id))
-    {
+    if let Err(error) = keep_for_delivery(&crashes, &report) {
         tracing::error!(%error, reason, "a crash report could not be kept");
     }
     reason

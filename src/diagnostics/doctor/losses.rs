@@ -140,34 +140,20 @@ impl fmt::Display for Loss {
                 }
                 Ok(())
             }
-            Self::Writes {
-                after: Some(after),
-                before: Some(before),
-            } => {
-                write!(
+            Self::Writes { after, before } => match (after, before) {
+                (Some(after), Some(before)) => write!(
                     f,
                     "possibly further writes to any bucket between {after} and {before}"
-                )
-            }
-            Self::Writes {
-                after: Some(after),
-                before: None,
-            } => {
-                write!(f, "possibly writes to any bucket after {after}")
-            }
-            Self::Writes {
-                after: None,
-                before: Some(before),
-            } => {
-                write!(
+                ),
+                (Some(after), None) => write!(f, "possibly writes to any bucket after {after}"),
+                (None, Some(before)) => write!(
                     f,
                     "possibly writes to any bucket before {before}, since the index was last saved"
-                )
-            }
-            Self::Writes {
-                after: None,
-                before: None,
-            } => f.write_str("possibly writes to any bucket since the index was last saved"),
+                ),
+                (None, None) => {
+                    f.write_str("possibly writes to any bucket since the index was last saved")
+                }
+            },
             Self::Control { text } => f.write_str(text),
         }
     }

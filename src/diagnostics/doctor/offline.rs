@@ -180,7 +180,7 @@ impl Examiner<'_, '_> {
     ) -> Vec<DamagedKey> {
         self.begin_part("index");
         let (journal, index) = (data.join("journal"), data.join("index"));
-        let mut tally = DamageTally::new();
+        let mut tally = DamageTally::default();
         let examined = directory::examine(&index, checkpoint_of(&journal), &mut |key, object| {
             tally.check_object(state, key, object);
             self.notify_read().map_err(|error| IndexError::Io {

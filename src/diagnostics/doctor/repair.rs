@@ -11,16 +11,15 @@ use crate::doctor::offline::{IDENTITY_ADVICE, OfflineError, failed, free_name, h
 use crate::doctor::{Check, Examination, Verdict};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
-use ringfort_base::time::WallTime;
 use ringfort_control::consensus::{Consensus, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_control::lane::NoPeers;
 use ringfort_control::recover::Evidence;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::{self, Identity};
@@ -258,12 +257,7 @@ async fn raise_fences(dir: &DataDir, node: NodeId) -> Result<(), GroupError> {
 /// whole again.
 async fn record_in_audit(dir: &DataDir, node: NodeId, losses: usize) -> Result<(), GroupError> {
     let group = open_group(dir, node).await?;
-    let by = Attribution {
-        name: "local owner".to_owned(),
-        via: Via::Local,
-        from: None,
-        at_ms: WallTime::now().as_millis(),
-    };
+    let by = Caller::local().by();
     let description =
         format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
 

@@ -111,6 +111,16 @@ impl Sample {
         }
     }
 
+    /// The requests of all operations.
+    pub(crate) fn requests(&self) -> u64 {
+        self.operations.iter().map(|it| u64::from(it.count)).sum()
+    }
+
+    /// The failed requests of all operations.
+    pub(crate) fn failures(&self) -> u64 {
+        self.operations.iter().map(|it| u64::from(it.failed)).sum()
+    }
+
     pub fn per_second(&self, count: u64) -> f64 {
         if self.span_ms == 0 {
             0.0
@@ -251,17 +261,12 @@ impl Series {
             Range::Fine => newest(&self.fine, SAMPLES_FINE),
             Range::Hour => newest(&self.coarse, 60),
             Range::Day => newest(&self.coarse, SAMPLES_COARSE),
-            Range::Week => [
-                newest(&self.hourly, 7 * 24),
-                Vec::from_iter(self.last_hour()),
-            ]
-            .concat(),
-            Range::Month => [
-                newest(&self.hourly, SAMPLES_HOURLY),
-                Vec::from_iter(self.last_hour()),
-            ]
-            .concat(),
+            Range::Week => newest(&self.hourly, 7 * 24),
+            Range::Month => newest(&self.hourly, SAMPLES_HOURLY),
         };
+        if matches!(range, Range::Week | Range::Month) {
+            samples.extend(self.last_hour());
+        }
 
         let now_ms = self.recent.back().map_or(u64::MAX, |now| now.at_ms);
         samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));

@@ -447,9 +447,8 @@ impl Mailer {
             _ => "",
         };
 
-        let mail = options.text(subject, text + footer);
         self.outbox
-            .queue(options, mail.map_err(SendError::from)?)
+            .queue_text(options, subject, text + footer)
             .await?;
         ledger.count_mail();
         Ok(true)
@@ -491,11 +490,7 @@ impl Mailer {
             reachable.join(", ")
         );
 
-        let mail = options.text(&subject, text);
-        self.outbox
-            .queue(options, mail.map_err(SendError::from)?)
-            .await
-            .map(drop)
+        self.outbox.queue_text(options, &subject, text).await
     }
 }
 

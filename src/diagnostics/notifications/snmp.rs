@@ -67,10 +67,7 @@ fn from_agentx_id(id: &ID) -> Oid {
 
 /// Encodes a DisplayString, truncated at a character boundary if it is too long.
 fn display_string(text: &str) -> Value {
-    let mut end = text.len().min(TEXT_BYTES_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
+    let end = text.floor_char_boundary(TEXT_BYTES_MAX);
     Value::OctetString(OctetString(text.get(..end).unwrap_or_default().to_owned()))
 }
 
@@ -235,30 +232,20 @@ impl SnmpAgent {
     fn handle_message(&self, message: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let header = Header::from_bytes(message)?;
         let mut response = Response::from_header(&header);
+        let resolve = |ranges: &[SearchRange]| {
+            let found = resolve_ranges(&self.object_tree(), &header.ty, ranges);
+            Some(VarBindList(found))
+        };
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "to everything else the answer is that it went well"
         )]
         match header.ty {
-            Type::Get => {
-                response.vb = Some(VarBindList(resolve_ranges(
-                    &self.object_tree(),
-                    &header.ty,
-                    &Get::from_bytes(message)?.sr.0,
-                )))
-            }
-            Type::GetNext => {
-                response.vb = Some(VarBindList(resolve_ranges(
-                    &self.object_tree(),
-                    &header.ty,
-                    &GetNext::from_bytes(message)?.sr.0,
-                )));
-            }
+            Type::Get => response.vb = resolve(&Get::from_bytes(message)?.sr.0),
+            Type::GetNext => response.vb = resolve(&GetNext::from_bytes(message)?.sr.0),
             Type::GetBulk => {
-                response.vb = Some(VarBindList(resolve_bulk(
-                    &self.object_tree(),
-                    &GetBulk::from_bytes(message)?,
-                )))
+                let found = resolve_bulk(&self.object_tree(), &GetBulk::from_bytes(message)?);
+                response.vb = Some(VarBindList(found));
             }
             // All objects are read-only.
             Type::TestSet => {

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::alarms::Alarms;
-use ringfort_base::time::{self, WallTime};
+use ringfort_base::time;
 use ringfort_base::{codec, tick};
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
 use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain, Log};
@@ -116,16 +116,8 @@ pub(crate) async fn test_server(
 
     let mut timing = ServerTiming::WITH_KEEPALIVES;
     let mut connection = Connection::open(server, machine, &mut timing).await?;
-    connection
-        .write(&[transport::message(
-            DAEMON + NOTICE,
-            WallTime::now().as_millis(),
-            machine,
-            "test",
-            &text,
-        )])
-        .await
-        .map_err(failed)?;
+    let message = transport::message_now(DAEMON + NOTICE, machine, "test", &text);
+    connection.write(&[message]).await.map_err(failed)?;
     connection.confirm().await.map_err(failed)?;
     Ok(format!("{} has read a test message", server.url))
 }
@@ -186,13 +178,7 @@ impl Syslog {
             "since": time::rfc3339(alarm.since_ms),
             "text": alarm.text,
         });
-        transport::message(
-            DAEMON + severity,
-            WallTime::now().as_millis(),
-            &self.machine,
-            "alarm",
-            &document,
-        )
+        transport::message_now(DAEMON + severity, &self.machine, "alarm", &document)
     }
 
     /// Sends batches to `server` until the settings name another one. A last batch is still sent,
@@ -327,9 +313,8 @@ impl Syslog {
 
         if after < audit.anchor().seq && limit > 0 {
             let gap = json!({ "chain": chain.name(), "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
-            messages.push(transport::message(
+            messages.push(transport::message_now(
                 LOG_AUDIT + WARNING,
-                WallTime::now().as_millis(),
                 &self.machine,
                 "gap",
                 &gap,

@@ -18,7 +18,7 @@ use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
 /// The progress and the results of an examination.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct ExaminingView {
     pub running: bool,
     /// The part that is being read, or was read last.
@@ -39,20 +39,11 @@ pub(super) struct Examiner(Option<Arc<ExaminationTask>>);
 struct ExaminationTask {
     started_at: Instant,
     stop: AtomicBool,
-    state: Mutex<ExaminationState>,
-}
-
-#[derive(Default)]
-struct ExaminationState {
-    running: bool,
-    part: &'static str,
-    read: u64,
-    seconds: u64,
-    found: Examination,
+    state: Mutex<ExaminingView>,
 }
 
 impl ExaminationTask {
-    fn state(&self) -> MutexGuard<'_, ExaminationState> {
+    fn state(&self) -> MutexGuard<'_, ExaminingView> {
         self.state.lock()
     }
 
@@ -62,7 +53,7 @@ impl ExaminationTask {
         match step {
             CheckStep::Begins(part) => state.part = part,
             CheckStep::Read => state.read += 1,
-            CheckStep::Done(check) => state.found.checks.push((*check).clone()),
+            CheckStep::Done(check) => state.checks.push((*check).clone()),
         }
         state.seconds = self.started_at.elapsed().as_secs();
 
@@ -86,7 +77,9 @@ impl ExaminationTask {
         };
 
         let mut state = self.state();
-        (state.found, state.running) = (found, false);
+        state.checks = found.checks;
+        state.damaged = found.damaged;
+        state.running = false;
     }
 }
 
@@ -97,9 +90,9 @@ impl Examiner {
             return;
         }
 
-        let state = Mutex::new(ExaminationState {
+        let state = Mutex::new(ExaminingView {
             running: true,
-            ..ExaminationState::default()
+            ..ExaminingView::default()
         });
         let task = Arc::new(ExaminationTask {
             started_at: time::mono(),
@@ -118,7 +111,6 @@ impl Examiner {
             if let Err(error) = finished.await {
                 let mut state = task.state();
                 state
-                    .found
                     .checks
                     .push(Check::fail("examination", error.to_string()));
                 state.running = false;
@@ -136,20 +128,7 @@ impl Examiner {
     }
 
     pub(super) fn view(&self) -> Option<ExaminingView> {
-        let state = self.0.as_ref()?.state();
-        let Examination { checks, damaged } = state.found.clone();
-        let running = state.running;
-        let part = state.part;
-        let read = state.read;
-        let seconds = state.seconds;
-        Some(ExaminingView {
-            running,
-            part,
-            read,
-            seconds,
-            checks,
-            damaged,
-        })
+        Some(self.0.as_ref()?.state().clone())
     }
 }
 

@@ -19,7 +19,6 @@ use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
 use ringfort_observe::logline::{Record, text};
 use ringfort_observe::rescue::{Cause, LastExit, RescueHandover};
-use ringfort_proto::diagnostics::diagnosis::LinesRequest;
 use ringfort_proto::diagnostics::search::Direction;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::program::COMMIT;
@@ -386,19 +385,7 @@ impl DataLocation {
     }
 
     pub(super) fn log(&self, query: &LogQuery, name: &str) -> Result<LogPage, NodeError> {
-        let direction = if query.after.is_some() {
-            Direction::Forward
-        } else {
-            Direction::Backward
-        };
-        let request = LinesRequest {
-            of: None,
-            search: query.search.clone(),
-            after: query.after,
-            before: query.before,
-            direction,
-            lines_max: u32::try_from(query.lines_max).unwrap_or(u32::MAX),
-        };
+        let request = query.request(query.after);
 
         let found = log_search::find(&logs::reader(self.log_dir()), &request);
         let found = found.map_err(|source| {
@@ -424,7 +411,7 @@ impl DataLocation {
         let last = records.last().map(|record| record.key().to_string());
         let next = if more { last } else { None };
 
-        if direction == Direction::Backward {
+        if request.direction == Direction::Backward {
             records.reverse();
         }
         let newest = records.last().map(|record| record.key().to_string());
@@ -470,6 +457,11 @@ mod tests {
     use ringfort_store::crashes::Crashes;
     use ringfort_store::log_file::{Bounds, Writer};
 
+    fn location(data: &Path, reserve: u64) -> DataLocation {
+        let data = data.to_owned();
+        DataLocation { data, reserve }
+    }
+
     fn keep(data: &Path, at_ms: u64, kind: Kind, fatal: bool) {
         let id = CrashId::new(at_ms, NodeId(1), 7);
         let at = ringfort_base::time::rfc3339(at_ms);
@@ -483,10 +475,7 @@ mod tests {
     #[test]
     fn a_stopped_node_is_described_from_its_files_and_the_last_exit_decides_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
-        let location = DataLocation {
-            data: dir.path().to_owned(),
-            reserve: 0,
-        };
+        let location = location(dir.path(), 0);
         keep(dir.path(), 1, Kind::Exit, true);
         keep(dir.path(), 2, Kind::Panic, true);
         keep(dir.path(), 3, Kind::Panic, false);
@@ -517,10 +506,7 @@ mod tests {
     #[test]
     fn a_full_disk_comes_before_every_other_reason() {
         let dir = tempfile::tempdir().unwrap();
-        let location = DataLocation {
-            data: dir.path().to_owned(),
-            reserve: u64::MAX,
-        };
+        let location = location(dir.path(), u64::MAX);
         keep(dir.path(), 1, Kind::Panic, true);
         let overview = location.overview(Some(&RescueHandover {
             ends: 5,
@@ -540,10 +526,7 @@ mod tests {
     #[test]
     fn a_log_that_nobody_began_is_an_empty_page() {
         let dir = tempfile::tempdir().unwrap();
-        let location = DataLocation {
-            data: dir.path().to_owned(),
-            reserve: 0,
-        };
+        let location = location(dir.path(), 0);
         let page = location.log(&LogQuery::default(), "n1").unwrap();
         assert!(page.lines.is_empty(), "{page:?}");
         assert!(page.next.is_none(), "{page:?}");
@@ -552,10 +535,7 @@ mod tests {
     #[test]
     fn one_refusal_does_not_hide_the_lines_before_the_crash() {
         let dir = tempfile::tempdir().unwrap();
-        let location = DataLocation {
-            data: dir.path().to_owned(),
-            reserve: 0,
-        };
+        let location = location(dir.path(), 0);
         let bounds = Bounds {
             segment_bytes: 1 << 20,
             total_bytes: 1 << 22,
@@ -580,10 +560,7 @@ mod tests {
                     .collect(),
                 spans: Vec::new(),
             };
-            let line = record.encode();
-            writer
-                .append(&logs::read_mark(&line).unwrap(), &line)
-                .unwrap();
+            logs::append(&mut writer, &record).unwrap();
         }
         writer.flush().unwrap();
         let log = location.stopped().log;

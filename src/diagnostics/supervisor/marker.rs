@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blackbox::TIMELINE_DIR;
 use crate::blackbox::figures::FIGURES_DIR;
-use crate::crashes::classify;
+use crate::crashes::{classify, keep_for_delivery};
 use crate::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
 use ringfort_base::time::{self, WallTime};
@@ -184,10 +184,7 @@ fn report_unobserved_exit(
     );
 
     let crashes = Crashes::of(data);
-    if let Err(error) = crashes
-        .keep(&report)
-        .and_then(|()| crashes.to_deliver(&report.id))
-    {
+    if let Err(error) = keep_for_delivery(&crashes, &report) {
         tracing::error!(%error, "a crash report could not be kept; others are given it");
     }
     Some(report)
@@ -211,6 +208,17 @@ mod tests {
     use ringfort_store::identity;
     use ringfort_store::log_file::{Bounds, Writer};
 
+    /// The data directory of a node that has an identity.
+    fn node_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let identity_dir = dir.path().join("identity");
+        std::fs::create_dir(dir.path().join("blackbox")).unwrap();
+        std::fs::create_dir(&identity_dir).unwrap();
+        let who = identity::create(&identity_dir, "n").unwrap();
+        identity::confirm(&identity_dir, &who).unwrap();
+        dir
+    }
+
     fn write_line(data: &Path, log: &str, at_ms: u64) {
         let bounds = Bounds {
             segment_bytes: 1 << 20,
@@ -218,26 +226,18 @@ mod tests {
         };
         let mut writer =
             Writer::open(&data.join("blackbox").join(log), bounds, logs::read_mark).unwrap();
-        let line = FigureSample {
+        let sample = FigureSample {
             stamp: Stamp::of_ms(at_ms),
             figures: BTreeMap::new(),
-        }
-        .to_record(NodeId(1), 1)
-        .encode();
-        writer
-            .append(&logs::read_mark(&line).unwrap(), &line)
-            .unwrap();
+        };
+        logs::append(&mut writer, &sample.to_record(NodeId(1), 1)).unwrap();
         writer.flush().unwrap();
     }
 
     #[test]
     fn a_killed_run_is_dated_by_its_last_activity() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = node_dir();
         let data = dir.path();
-        std::fs::create_dir(data.join("blackbox")).unwrap();
-        std::fs::create_dir(data.join("identity")).unwrap();
-        let who = identity::create(&data.join("identity"), "n").unwrap();
-        identity::confirm(&data.join("identity"), &who).unwrap();
         let now_ms = WallTime::now().as_millis();
         let started_ms = now_ms - 600_000;
         let last_active_ms = now_ms - 120_000;
@@ -256,12 +256,8 @@ mod tests {
 
     #[test]
     fn a_killed_run_is_reported_once_with_whether_the_machine_restarted() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = node_dir();
         let data = dir.path();
-        std::fs::create_dir(data.join("blackbox")).unwrap();
-        std::fs::create_dir(data.join("identity")).unwrap();
-        let who = identity::create(&data.join("identity"), "n").unwrap();
-        identity::confirm(&data.join("identity"), &who).unwrap();
         assert_eq!(
             Marker::open(data).write_if_locked(true, 7, data),
             None,
@@ -281,16 +277,9 @@ mod tests {
         );
         let report = Crashes::of(data).read(&made.id).unwrap().unwrap();
         assert!(report.kind == Kind::Power, "{}", report.reason);
-        assert!(
-            report.reason.contains("killed at once"),
-            "{}",
-            report.reason
-        );
-        assert!(
-            report.reason.contains("the machine did not restart"),
-            "{}",
-            report.reason
-        );
+        for part in ["killed at once", "the machine did not restart"] {
+            assert!(report.reason.contains(part), "{}", report.reason);
+        }
         assert!(report == made, "{report:?}");
         assert!(
             report

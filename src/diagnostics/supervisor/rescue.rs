@@ -6,18 +6,16 @@
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal};
-use tokio::process::{Child, Command};
+use rustix::process::Signal;
+use tokio::process::Child;
 
 use crate::rescue::{EXIT_RETRY, RESCUE};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{Supervisor, send_signal};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::SUPERVISOR_TICK;
-use ringfort_base::program;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::rescue;
 use ringfort_observe::rescue::RescueHandover;
-use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::data_dir;
 use ringfort_store::data_dir::DataDirError;
 
@@ -67,20 +65,12 @@ impl Supervisor<'_> {
 
             let pause = rescue::pause(failures);
             failures += 1;
-            if let Some(code) = self.pause_before_rescue(pause).await {
+            if let Some(code) = self.pause(pause).await {
                 return Some(code);
             }
             if time::mono() >= retry_at && !self.is_data_dir_locked() {
                 return None;
             }
-        }
-    }
-
-    /// Pauses between two consoles. Returns the exit status if a stop is requested.
-    async fn pause_before_rescue(&mut self, pause: Duration) -> Option<u8> {
-        tokio::select! {
-            () = tokio::time::sleep(pause) => None,
-            _stop = self.signals.stop_requested() => Some(Exit::Ok.code()),
         }
     }
 
@@ -96,12 +86,9 @@ impl Supervisor<'_> {
                 .map(|last_exit| last_exit.end.clone()),
         };
 
-        Command::new(program::own()?)
-            .args(self.arguments)
+        self.child_command()?
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .env(RESCUE, handover.encode())
-            .env(WORKER_OF, std::process::id().to_string())
-            .kill_on_drop(true)
             .spawn()
     }
 
@@ -148,14 +135,7 @@ impl Supervisor<'_> {
 
 /// Sends SIGTERM, and kills the child if it does not end in time.
 async fn terminate(child: &mut Child) {
-    let pid = child
-        .id()
-        .and_then(|id| i32::try_from(id).ok())
-        .and_then(Pid::from_raw);
-    if let Some(pid) = pid {
-        // The child may have just exited.
-        let _ended = rustix::process::kill_process(pid, Signal::TERM);
-    }
+    send_signal(child, Signal::TERM);
 
     if tokio::time::timeout(RESCUE_STOP_TIMEOUT, child.wait())
         .await

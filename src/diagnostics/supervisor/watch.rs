@@ -11,9 +11,9 @@ use ringfort_base::time::{self, Uptime};
 use ringfort_base::{cgroup, file_size, flight};
 use rustix::process::Signal;
 
-use crate::crashes::classify;
 use crate::crashes::classify::ExitFindings;
 use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
+use crate::crashes::{classify, keep_for_delivery};
 use crate::logs::Logs;
 use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
@@ -240,11 +240,7 @@ impl WatchedWorker {
             return None;
         }
 
-        let crash_context = self
-            .crash_buffer
-            .as_ref()
-            .map(CrashBuffer::crash_context)
-            .unwrap_or_default();
+        let crash_context = self.crash_context();
         let node = NodeId(crash_context.who.as_ref()?.node);
         let findings = self.findings(None, None, false, &crash_context);
         let (kind, reason) = findings.classify();
@@ -254,6 +250,11 @@ impl WatchedWorker {
         let report = stacks::finish_report(report, self.hang_backtrace.clone());
         self.hang_report = Some(report.clone());
         Some(report)
+    }
+
+    fn crash_context(&self) -> CrashContext {
+        let buffer = self.crash_buffer.as_ref();
+        buffer.map(CrashBuffer::crash_context).unwrap_or_default()
     }
 
     fn findings<'f>(
@@ -300,9 +301,7 @@ impl WatchedWorker {
         let crashes = Crashes::of(&self.data);
         let mut stored_id = None;
         if may_write {
-            let stored = crashes
-                .keep(&report)
-                .and_then(|()| crashes.to_deliver(&report.id));
+            let stored = keep_for_delivery(&crashes, &report);
             match stored {
                 Ok(()) => {
                     let id = report.id.as_str();
@@ -339,11 +338,7 @@ impl WatchedWorker {
         status: ExitStatus,
         was_stop_requested: bool,
     ) -> Option<Report> {
-        let crash_context = self
-            .crash_buffer
-            .as_ref()
-            .map(CrashBuffer::crash_context)
-            .unwrap_or_default();
+        let crash_context = self.crash_context();
 
         let kernel_lines = procfs::oom_kill_log_lines(self.pid);
         let group = Group::own();

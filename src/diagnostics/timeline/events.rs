@@ -117,15 +117,7 @@ impl Timeline {
         let events = replay
             .events
             .into_iter()
-            .map(|numbered| {
-                event_view(
-                    EventId {
-                        seq: numbered.seq,
-                        ..this_run
-                    },
-                    numbered,
-                )
-            })
+            .map(|numbered| event_view(this_run, numbered))
             .collect();
 
         // A first request cannot have missed anything.
@@ -142,26 +134,15 @@ impl Timeline {
     }
 }
 
-fn event_view(id: EventId, numbered: NumberedEvent) -> EventView {
-    let NumberedEvent {
-        at_ms,
-        event:
-            Event {
-                kind,
-                node,
-                code,
-                text,
-                ..
-            },
-        ..
-    } = numbered;
+fn event_view(this_run: EventId, numbered: NumberedEvent) -> EventView {
+    let (seq, event) = (numbered.seq, numbered.event);
     EventView {
-        id: id.to_string(),
-        kind: kind.name().to_owned(),
-        at: time::rfc3339(at_ms),
-        node,
-        code: code.map(str::to_owned),
-        text,
+        id: EventId { seq, ..this_run }.to_string(),
+        kind: event.kind.name().to_owned(),
+        at: time::rfc3339(numbered.at_ms),
+        node: event.node,
+        code: event.code.map(str::to_owned),
+        text: event.text,
     }
 }
 

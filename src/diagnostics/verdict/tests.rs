@@ -2,7 +2,7 @@
 
 use super::{Assessment, Evidence, State};
 use ringfort_base::id::NodeId;
-use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
+use ringfort_observe::alarm::{Alarm, Finding, fold};
 use ringfort_proto::alarm_code::Code;
 
 fn healthy<'e>() -> Evidence<'e> {
@@ -15,15 +15,8 @@ fn healthy<'e>() -> Evidence<'e> {
 }
 
 fn alarm_on_n3(code: Code) -> Vec<Alarm> {
-    fold(vec![Alarm::new(
-        Finding::new(
-            code,
-            Subject::Node(NodeId(3)),
-            "Cause.".to_owned(),
-            "Remedy.",
-        ),
-        0,
-    )])
+    let finding = Finding::of_node(code, NodeId(3), "Cause.".to_owned(), "Remedy.");
+    fold(vec![Alarm::new(finding, 0)])
 }
 
 #[track_caller]

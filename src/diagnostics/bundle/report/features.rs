@@ -3,12 +3,10 @@
 
 use serde_json::Value;
 
-use super::{Table, table};
-use crate::bundle::documents::{Documents, items, list, mib, number, text};
+use super::{Section, Table, cells, run_rows, table};
+use crate::bundle::documents::{Documents, list, mib, number, text};
 
-/// Each section has an id, a title, the name of a document, the pointer to its array, and its
-/// columns. The columns have the form `Heading=/pointer`, and are separated by `|`.
-const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
+const SECTIONS: &[Section] = &[
     (
         "outcomes",
         "What clients get (counts per minute)",
@@ -155,16 +153,11 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
     let has_app = !list(documents, "app", "/app/versions").is_empty();
     let mut tables = vec![resources(documents)];
 
-    for (id, title, document, at, columns) in SECTIONS {
-        if *document == "app" && !has_app {
-            continue;
+    for section in SECTIONS {
+        let (_, _, document, ..) = *section;
+        if document != "app" || has_app {
+            tables.push(table(documents, *section));
         }
-
-        let columns: Vec<_> = columns
-            .split('|')
-            .filter_map(|column| column.split_once('='))
-            .collect();
-        tables.push(table(id, title, documents, document, at, &columns));
     }
 
     for (id, title, keywords) in OUTCOME_SECTIONS {
@@ -179,42 +172,19 @@ pub(super) fn tables(documents: &Documents) -> Vec<Table> {
         let rows = rows
             .map(|row| cells(row, &["/object", "/text", "/last_minute", "/last_day"]))
             .collect();
-        tables.push(Table {
-            id,
-            title: title.to_owned(),
-            head: vec!["Bucket", "What", "Last minute", "Mean of the last day"],
-            rows,
-        });
+        let head = ["Bucket", "What", "Last minute", "Mean of the last day"];
+        tables.push(Table::new(id, title, &head, rows));
     }
 
     tables.extend([source_runs(documents), second_site(documents)]);
     tables
 }
 
-fn cells(row: &Value, pointers: &[&str]) -> Vec<String> {
-    pointers.iter().map(|at| text(row, at)).collect()
-}
-
 fn source_runs(documents: &Documents) -> Table {
-    let rows = list(documents, "sources", "/sources")
-        .iter()
-        .flat_map(|source| {
-            let row = move |run| {
-                [
-                    cells(source, &["/name"]),
-                    cells(run, &["/at", "/verdict", "/what", "/columns", "/failure"]),
-                ]
-                .concat()
-            };
-            items(source, "/runs").iter().map(row)
-        });
-    let head = vec!["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
-    Table {
-        id: "source-runs",
-        title: "Latest runs of sources".to_owned(),
-        head,
-        rows: rows.collect(),
-    }
+    let head = ["Source", "Due", "Outcome", "Rows", "Columns", "Why"];
+    let pointers = ["/at", "/verdict", "/what", "/columns", "/failure"];
+    let rows = run_rows(list(documents, "sources", "/sources"), &pointers);
+    Table::new("source-runs", "Latest runs of sources", &head, rows)
 }
 
 fn second_site(documents: &Documents) -> Table {
@@ -235,7 +205,7 @@ fn second_site(documents: &Documents) -> Table {
             ],
         )
     });
-    let head = vec![
+    let head = [
         "State",
         "Direction",
         "Buckets",
@@ -243,12 +213,7 @@ fn second_site(documents: &Documents) -> Table {
         "To send",
         "To receive",
     ];
-    Table {
-        id: "site",
-        title: "Second site".to_owned(),
-        head,
-        rows: Vec::from_iter(row),
-    }
+    Table::new("site", "Second site", &head, Vec::from_iter(row))
 }
 
 fn resources(documents: &Documents) -> Table {
@@ -294,10 +259,6 @@ fn resources(documents: &Documents) -> Table {
     }
 
     rows.sort();
-    Table {
-        id: "resources",
-        title: "Resources and their limits".to_owned(),
-        head: vec!["Machine", "What", "In use", "Limit"],
-        rows,
-    }
+    let head = ["Machine", "What", "In use", "Limit"];
+    Table::new("resources", "Resources and their limits", &head, rows)
 }

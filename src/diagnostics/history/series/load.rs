@@ -57,12 +57,9 @@ impl Sampler {
         let Some(minute) = self.history(Range::Fine).last_minute else {
             return 0;
         };
-        let requests: u64 = minute
-            .operations
-            .iter()
-            .map(|operation| u64::from(operation.count))
-            .sum();
-        let per_s = (requests * 1000).checked_div(minute.span_ms).unwrap_or(0);
+        let per_s = (minute.requests() * 1000)
+            .checked_div(minute.span_ms)
+            .unwrap_or(0);
         u32::try_from(per_s).unwrap_or(u32::MAX)
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::SendError;
 use super::ledger::MailLedger;
 use super::outbox::Outbox;
 use ringfort_base::checksum;
@@ -151,10 +150,8 @@ impl Digests {
             ] {
                 let options = options.addressed_to(to);
                 if !options.to.is_empty() {
-                    let mail = options
-                        .text(&subject, format!("{text}\n{details}"))
-                        .map_err(SendError::from)?;
-                    outbox.queue(&options, mail).await?;
+                    let text = format!("{text}\n{details}");
+                    outbox.queue_text(&options, &subject, text).await?;
                 }
             }
             unsent.clear();

@@ -125,7 +125,15 @@ mod tests {
     use super::{LEDGER_FILE, MailLedger};
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
-    use ringfort_observe::crash::{CrashId, Kind, Report};
+    use ringfort_observe::crash::{CrashId, Kind, Report, Short};
+
+    const DAY: u64 = 86_400_000;
+
+    fn report(made_ms: u64, at_ms: u64, kind: Kind, reason: &str) -> Short {
+        let id = CrashId::new(made_ms, NodeId(1), 7);
+        let report = Report::new(id, time::rfc3339(at_ms), at_ms, kind, reason.to_owned());
+        report.finish().short()
+    }
 
     #[test]
     fn the_limit_of_an_hour_outlives_a_restart_and_ends_with_the_hour() {
@@ -149,22 +157,10 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_neither_repeats_the_mail_of_a_crash_nor_silences_its_cause() {
-        const DAY: u64 = 86_400_000;
         let now = 21_000 * DAY;
         let ahead = 21_365 * DAY;
         let behind = 19_000 * DAY;
-        let crash = |at_ms| {
-            let id = CrashId::new(at_ms, NodeId(1), 7);
-            Report::new(
-                id,
-                time::rfc3339(at_ms),
-                at_ms,
-                Kind::Exit,
-                "exit status 1".to_owned(),
-            )
-            .finish()
-            .short()
-        };
+        let crash = |at_ms| report(at_ms, at_ms, Kind::Exit, "exit status 1");
         for at_ms in [now, ahead, behind] {
             let mut ledger = MailLedger::default();
             let reports = vec![crash(now - 30 * DAY), crash(at_ms)];
@@ -191,19 +187,9 @@ mod tests {
 
     #[test]
     fn an_old_crash_that_is_reported_only_now_is_mailed() {
-        const DAY: u64 = 86_400_000;
         let now = 21_000 * DAY;
         let then = 20_970 * DAY;
-        let id = CrashId::new(now, NodeId(1), 7);
-        let crash = Report::new(
-            id,
-            time::rfc3339(then),
-            then,
-            Kind::Power,
-            "killed".to_owned(),
-        )
-        .finish()
-        .short();
+        let crash = report(now, then, Kind::Power, "killed");
         assert_eq!(MailLedger::default().new_crashes(vec![crash], now).len(), 1);
     }
 }

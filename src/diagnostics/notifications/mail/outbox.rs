@@ -160,6 +160,17 @@ impl Outbox {
         .await
     }
 
+    /// Queues a plain text for the recipients of `options`.
+    pub(super) async fn queue_text(
+        &self,
+        options: &MailOptions,
+        subject: &str,
+        text: String,
+    ) -> Result<(), NodeError> {
+        let mail = options.text(subject, text).map_err(SendError::from)?;
+        self.queue(options, mail).await.map(drop)
+    }
+
     /// Sends the mails that are due. With `checks_login`, it also logs in periodically without a
     /// mail. Returns the files of those that the relay has refused for good, each with its reason.
     pub(super) async fn send(

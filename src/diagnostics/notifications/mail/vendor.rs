@@ -57,8 +57,7 @@ impl Mailer {
             return Ok(());
         };
 
-        let mail = options.text(subject, text).map_err(SendError::from)?;
-        self.outbox.queue(options, mail).await?;
+        self.outbox.queue_text(options, subject, text).await?;
         self.outbox.wake.notify_one();
         Ok(())
     }

@@ -83,6 +83,17 @@ pub(super) fn message(
     )
 }
 
+/// A [`message`] about the present moment.
+pub(super) fn message_now(
+    priority: u8,
+    machine: &str,
+    kind: &str,
+    document: &impl Serialize,
+) -> String {
+    let now_ms = WallTime::now().as_millis();
+    message(priority, now_ms, machine, kind, document)
+}
+
 /// The timing of connections, as adapted to how the server behaved in earlier ones.
 pub(super) struct ServerTiming {
     held_open: Duration,
@@ -165,14 +176,8 @@ impl<'c> Connection<'c> {
         while Instant::now() < end {
             if self.timing.needs_keepalives && self.written_at.elapsed() >= KEEPALIVE_INTERVAL {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
-                self.write(&[message(
-                    DAEMON + DEBUG,
-                    WallTime::now().as_millis(),
-                    self.machine,
-                    "mark",
-                    &text,
-                )])
-                .await?;
+                let mark = message_now(DAEMON + DEBUG, self.machine, "mark", &text);
+                self.write(&[mark]).await?;
             }
 
             if timeout_at(
