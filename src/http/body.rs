@@ -323,7 +323,8 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
         .sum();
     let before = bytes.get(..(line_offset + column).min(bytes.len()))?;
 
-    let colon = last_colon(before)?;
+    let colons = outside_strings(before).filter(|(_, byte)| *byte == b':');
+    let (colon, _) = colons.last()?;
     let name = before.get(..colon)?.trim_ascii_end().strip_suffix(b"\"")?;
     let name = name.rsplit(|byte| *byte == b'"').next()?;
     std::str::from_utf8(name)
@@ -331,21 +332,19 @@ fn field_at(bytes: &[u8], line: usize, column: usize) -> Option<String> {
         .map(|name| name.escape_default().to_string())
 }
 
-/// The position of the last colon outside a string.
-fn last_colon(bytes: &[u8]) -> Option<usize> {
+/// The bytes of a JSON text that are outside its strings, each with its position.
+fn outside_strings(bytes: &[u8]) -> impl Iterator<Item = (usize, u8)> {
     let mut in_string = false;
     let mut escaped = false;
-    let mut colon = None;
-    for (at, byte) in bytes.iter().enumerate() {
+    bytes.iter().copied().enumerate().filter(move |(_, byte)| {
         match byte {
             _ if escaped => escaped = false,
             b'\\' if in_string => escaped = true,
             b'"' => in_string = !in_string,
-            b':' if !in_string => colon = Some(at),
-            _ => {}
+            _ => return !in_string,
         }
-    }
-    colon
+        false
+    })
 }
 
 /// Refuses NULs in the strings of a request document, because a reader written in C would truncate
@@ -373,15 +372,10 @@ fn check_nul(bytes: &[u8]) -> Result<(), Problem> {
 /// Refuses deep nesting before a parser sees it.
 fn check_depth(bytes: &[u8]) -> Result<(), Problem> {
     let mut depth = 0_usize;
-    let mut in_string = false;
-    let mut escaped = false;
-    for (at, byte) in bytes.iter().enumerate() {
+    for (at, byte) in outside_strings(bytes) {
         match byte {
-            _ if escaped => escaped = false,
-            b'\\' if in_string => escaped = true,
-            b'"' => in_string = !in_string,
-            b'[' | b'{' if !in_string => depth += 1,
-            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth = depth.saturating_sub(1),
             _ => {}
         }
         if depth > JSON_DEPTH_MAX {

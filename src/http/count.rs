@@ -19,7 +19,7 @@ use axum::response::Response;
 use crate::activity::{Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, ROUTED_REQUESTS};
 use crate::count::download::DownloadTracker;
 use crate::path;
-use crate::peer::{self, Peer};
+use crate::peer;
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Route, RouteEntry, is_for_devices};
 use ringfort_admin::access::refusals::table::PresentedCredential;
@@ -218,10 +218,7 @@ impl<'r> RequestTracker<'r> {
     /// Records who has sent the request, after the gate has checked its credential.
     pub(super) fn identify(&mut self, request: &Request) {
         let caller = request.extensions().get::<Caller>();
-        let from = request
-            .extensions()
-            .get::<Peer>()
-            .and_then(|peer| peer.ip());
+        let from = peer::socket_ip(request);
         let is_for_devices = is_for_devices(self.entry.route.need);
         if is_for_devices && let Some(caller) = caller {
             self.node.clients.record_request(caller);
@@ -255,10 +252,7 @@ impl<'r> RequestTracker<'r> {
     pub(super) fn identify_browser(&mut self, request: &Request, caller: &WebCaller) {
         self.is_of_visitor = matches!(caller, WebCaller::Visitor { .. });
         let label = if self.is_of_visitor { VISITORS } else { USERS };
-        let from = request
-            .extensions()
-            .get::<Peer>()
-            .and_then(|peer| peer.ip());
+        let from = peer::socket_ip(request);
         self.summarize(request, PresentedCredential::Token(label.into()), from);
     }
 

@@ -13,26 +13,22 @@ pub const PARAMETERS: [&str; 6] = ["kind", "node", "since", "until", "text", "re
 /// Parses the filter. An empty parameter counts as absent, and an error names the invalid
 /// parameter.
 pub fn read(query: &Query) -> Result<CrashQuery, Problem> {
-    let bad = |detail: String| Problem::bad_request("bad_parameter", detail);
     let parameter = |name: &'static str| {
-        Ok::<_, Problem>(
-            query
-                .text(name)?
-                .map(str::trim)
-                .filter(|text| !text.is_empty()),
-        )
+        let text = query.text_or_empty(name)?.trim();
+        Ok::<_, Problem>(Some(text).filter(|text| !text.is_empty()))
     };
 
     let kind = parameter("kind")?.map(|kind| {
         let known = Kind::ALL.map(Kind::name).join(", ");
-        Kind::parse(kind).ok_or_else(|| bad(format!("`kind` is none of {known}")))
+        Kind::parse(kind)
+            .ok_or_else(|| Problem::bad_parameter(format!("`kind` is none of {known}")))
     });
     let owned = |text: Option<&str>| text.map(str::to_owned);
     let search = CrashSearch {
         text: owned(parameter("text")?),
         regex: owned(parameter("regex")?),
     };
-    Filter::new(&search).map_err(|error| bad(error.to_string()))?;
+    Filter::new(&search).map_err(|error| Problem::bad_parameter(error.to_string()))?;
 
     Ok(CrashQuery {
         kind: kind.transpose()?,

@@ -12,27 +12,19 @@ const TEXT_BYTES_MAX: usize = 1024;
 const PERIOD_S_MAX: u32 = 180 * 24 * 3600;
 
 pub fn parse(query: &Query, limit: usize) -> Result<DeviceQuery, Problem> {
-    let text = |name| match query.text(name)?.unwrap_or_default() {
+    let text = |name| match query.text_or_empty(name)? {
         text if text.len() <= TEXT_BYTES_MAX => Ok(text.to_owned()),
-        _ => Err(Problem::bad_request(
-            "bad_parameter",
-            format!("`{name}` is longer than any id"),
-        )),
+        _ => Err(Problem::bad_parameter(format!(
+            "`{name}` is longer than any id"
+        ))),
     };
 
     let only = query.text("only")?.unwrap_or(Filter::All.name());
-    let filter = Filter::ALL
-        .into_iter()
-        .find(|filter| filter.name() == only)
-        .ok_or_else(|| {
-            Problem::bad_request(
-                "bad_parameter",
-                format!(
-                    "`only` is one of {}",
-                    Filter::ALL.map(Filter::name).join(", ")
-                ),
-            )
-        })?;
+    let filter = Filter::ALL.into_iter().find(|filter| filter.name() == only);
+    let filter = filter.ok_or_else(|| {
+        let names = Filter::ALL.map(Filter::name).join(", ");
+        Problem::bad_parameter(format!("`only` is one of {names}"))
+    })?;
 
     let within = Some(text("within")?).filter(|within| !within.is_empty());
     let active_s = within

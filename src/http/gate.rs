@@ -119,10 +119,7 @@ impl Gate {
 
         let work = flight::begin_work(route.operation as usize);
         drill::maybe_panic_in_request();
-        let from = request
-            .extensions()
-            .get::<Peer>()
-            .and_then(|peer| peer.ip());
+        let from = peer::socket_ip(&request);
 
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
@@ -551,11 +548,10 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
 
 /// The fallback for unknown paths.
 pub async fn unknown_path_fallback(State(gate): State<Gate>, request: Request) -> Response {
-    let response = match host::check(&gate.node, &request) {
+    match host::check(&gate.node, &request) {
         Ok(()) => no_such_path(&gate, &request),
         Err(problem) => wrong_host_response(problem),
-    };
-    std::future::ready(response).await
+    }
 }
 
 fn no_such_path(gate: &Gate, request: &Request) -> Response {

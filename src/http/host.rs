@@ -11,7 +11,7 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 
-use crate::peer::{Peer, is_secure};
+use crate::peer::{Peer, is_secure, socket_ip};
 use crate::problem::Problem;
 use ringfort_base::time;
 use ringfort_node::Node;
@@ -50,10 +50,7 @@ fn request_host<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> RequestHost<'r> {
 /// Refuses a plain HTTP request for another host with a 421. Allocates nothing on success.
 pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
     check_by(request, |name| node.configuration.has_name(name)).inspect_err(|problem| {
-        let from = request
-            .extensions()
-            .get::<Peer>()
-            .and_then(|peer| peer.ip());
+        let from = socket_ip(request);
         let message = "it names another host than this node";
         node.refusals.record_connection(problem.code, message, from);
 

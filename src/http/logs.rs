@@ -26,14 +26,12 @@ pub fn read_by(
     query: &Query,
     find_node: impl FnOnce(Option<&str>) -> Result<Option<NodeId>, Problem>,
 ) -> Result<LogQuery, Problem> {
-    let parameter =
-        |name: &'static str| Ok::<_, Problem>(query.text(name)?.filter(|text| !text.is_empty()));
-    let level = parameter("level")?.map(|level| {
+    let level = query.non_empty("level")?.map(|level| {
         Level::parse(level)
             .ok_or_else(|| bad_parameter("level", "one of error, warn, info, debug and trace"))
     });
     let cursor = |name: &'static str| {
-        let cursor = parameter(name)?.map(|text| {
+        let cursor = query.non_empty(name)?.map(|text| {
             Key::parse(text).ok_or_else(|| bad_parameter(name, "the `next` of a page before"))
         });
         cursor.transpose()
@@ -42,9 +40,9 @@ pub fn read_by(
     let owned = |text: Option<&str>| text.map(str::to_owned);
     let search = LineSearch {
         level: level.transpose()?,
-        target: owned(parameter("target")?),
-        text: owned(parameter("text")?),
-        regex: owned(parameter("regex")?),
+        target: owned(query.non_empty("target")?),
+        text: owned(query.non_empty("text")?),
+        regex: owned(query.non_empty("regex")?),
         since_ms: period(query, "since")?.map(|since| since.first_ms),
         until_ms: period(query, "until")?.map(|until| until.last_ms),
     };
@@ -52,8 +50,7 @@ pub fn read_by(
     let after = cursor("after")?;
     let before = cursor("before")?;
     if after.is_some() && before.is_some() {
-        return Err(Problem::bad_request(
-            "bad_parameter",
+        return Err(Problem::bad_parameter(
             "`after` and `before` are for one direction each; give one",
         ));
     }
@@ -64,7 +61,7 @@ pub fn read_by(
     }
 
     Ok(LogQuery {
-        node: find_node(parameter("node")?)?,
+        node: find_node(query.non_empty("node")?)?,
         search,
         after,
         before,
@@ -98,8 +95,8 @@ pub fn named(node: &Node, name: Option<&str>) -> Result<Option<NodeId>, Problem>
 /// Parses a parameter that is a time or an age.
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let bad = || bad_parameter(name, FORMS_OR_AGO);
-    let parameter = query.text(name)?.filter(|text| !text.is_empty());
-    parameter
+    query
+        .non_empty(name)?
         .map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad))
         .transpose()
 }

@@ -43,6 +43,14 @@ impl Peer {
     }
 }
 
+/// The address at the other end of the request's connection, which may be a proxy's.
+pub(crate) fn socket_ip(request: &Request) -> Option<IpAddr> {
+    request
+        .extensions()
+        .get::<Peer>()
+        .and_then(|peer| peer.ip())
+}
+
 /// The address of the client, which may be behind one of `web_proxies`. `None` for the control
 /// socket.
 pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {

@@ -118,18 +118,23 @@ impl Problem {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
+    /// Refuses a parameter without naming a field; see also [`crate::query::bad_parameter`].
+    pub fn bad_parameter(detail: impl Into<Cow<'static, str>>) -> Self {
+        Self::bad_request("bad_parameter", detail)
+    }
+
     pub fn unprocessable(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::UNPROCESSABLE_ENTITY, code, detail)
     }
 
-    fn outcome(self, outcome: &'static str) -> Self {
+    pub(crate) fn outcome(self, outcome: &'static str) -> Self {
         Self {
             outcome: Some(outcome),
             ..self
         }
     }
 
-    fn retry_after(self, seconds: u32) -> Self {
+    pub(crate) fn retry_after(self, seconds: u32) -> Self {
         Self {
             retry_after_s: Some(seconds),
             ..self
@@ -362,14 +367,8 @@ impl Problem {
             // Not 401: a device must try another node, not discard its token.
             NodeError::NotAMember => unavailable("not_a_member"),
             NodeError::IndexFailed { .. } => unavailable("index_failed").retry_after(10),
-            NodeError::Unknown => {
-                new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
-            }
             NodeError::Control(refused) => from_control_refusal(&refused, detail),
-            NodeError::NoSpace => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
-                .outcome("failed")
-                .retry_after(10),
-            NodeError::OutcomeUnknown { .. } => {
+            NodeError::Unknown | NodeError::OutcomeUnknown { .. } => {
                 new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown")
             }
             NodeError::TooFewOwners { .. } => unavailable("no_quorum").retry_after(1),
@@ -386,7 +385,7 @@ impl Problem {
             NodeError::FewVoters(_) => new(StatusCode::CONFLICT, "too_few_voters"),
             NodeError::NoQuorum { .. } => unavailable("no_quorum"),
             NodeError::FilesGone => unavailable("files_gone"),
-            NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
+            NodeError::NoSpace | NodeError::DiskFull { .. } | NodeError::NoFiles { .. } => {
                 new(StatusCode::INSUFFICIENT_STORAGE, "disk_full")
                     .outcome("failed")
                     .retry_after(10)

@@ -80,6 +80,16 @@ impl Query {
             .map_err(|_invalid| bad_parameter(name, "not UTF-8"))
     }
 
+    /// Like [`Self::text`], but a missing parameter is empty.
+    pub fn text_or_empty(&self, name: &'static str) -> Result<&str, Problem> {
+        Ok(self.text(name)?.unwrap_or_default())
+    }
+
+    /// Like [`Self::text`], but an empty parameter is missing. A form sends its empty fields too.
+    pub fn non_empty(&self, name: &'static str) -> Result<Option<&str>, Problem> {
+        Ok(self.text(name)?.filter(|text| !text.is_empty()))
+    }
+
     /// A parameter that is `true` or `false`. A missing one is false, and anything else is a 400.
     pub fn flag(&self, name: &'static str) -> Result<bool, Problem> {
         match self.text(name)? {
@@ -113,7 +123,7 @@ impl Query {
 
 /// Builds the refusal of a parameter. `description` completes the sentence "`name` is".
 pub fn bad_parameter(name: &str, description: impl std::fmt::Display) -> Problem {
-    Problem::bad_request("bad_parameter", format!("`{name}` is {description}")).in_field(name)
+    Problem::bad_parameter(format!("`{name}` is {description}")).in_field(name)
 }
 
 fn out_of_range(name: &str, reason: &str) -> Problem {

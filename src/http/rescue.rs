@@ -138,11 +138,10 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
 }
 
 async fn not_served(State(gate): State<RescueGate>, request: Request) -> Response {
-    let response = match host::check_by(&request, |name| gate.rescue.has_name(name)) {
+    match host::check_by(&request, |name| gate.rescue.has_name(name)) {
         Ok(()) => refuse_unserved(&gate, &request),
         Err(problem) => gate::wrong_host_response(problem),
-    };
-    std::future::ready(response).await
+    }
 }
 
 /// Refuses every route that the rescue console does not serve.
@@ -166,9 +165,7 @@ fn refuse_unserved(gate: &RescueGate, request: &Request) -> Response {
 pub fn in_rescue() -> Problem {
     let detail = "this machine failed at every start and serves nothing but its rescue console; nothing was stored or changed by \
                   this request; use another machine; operators find the reason at / in a browser, or with `ringfort rescue`";
-    Problem {
-        outcome: Some("failed"),
-        retry_after_s: Some(RESCUE_RETRY_AFTER_S),
-        ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, IN_RESCUE, detail)
-    }
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, IN_RESCUE, detail)
+        .outcome("failed")
+        .retry_after(RESCUE_RETRY_AFTER_S)
 }

@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, MethodRouter};
+use axum::routing::{self, MethodRouter};
 use futures_util::future::BoxFuture;
 
 use crate::activity::Activity;
@@ -59,13 +59,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self::new(
-            ("GET", MethodFilter::GET),
-            path,
-            need,
-            summary,
-            ErasedHandler::new(handler),
-        )
+        let handler = routing::get(ErasedHandler::new(handler));
+        Self::new("GET", path, need, summary, handler)
     }
 
     pub fn post<T>(
@@ -74,13 +69,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self::new(
-            ("POST", MethodFilter::POST),
-            path,
-            need,
-            summary,
-            ErasedHandler::new(handler),
-        )
+        let handler = routing::post(ErasedHandler::new(handler));
+        Self::new("POST", path, need, summary, handler)
     }
 
     pub fn put<T>(
@@ -89,13 +79,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self::new(
-            ("PUT", MethodFilter::PUT),
-            path,
-            need,
-            summary,
-            ErasedHandler::new(handler),
-        )
+        let handler = routing::put(ErasedHandler::new(handler));
+        Self::new("PUT", path, need, summary, handler)
     }
 
     pub fn patch<T>(
@@ -104,13 +89,8 @@ impl<S: Clone + Send + Sync> Route<S> {
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self::new(
-            ("PATCH", MethodFilter::PATCH),
-            path,
-            need,
-            summary,
-            ErasedHandler::new(handler),
-        )
+        let handler = routing::patch(ErasedHandler::new(handler));
+        Self::new("PATCH", path, need, summary, handler)
     }
 
     pub fn delete<T>(
@@ -119,23 +99,17 @@ impl<S: Clone + Send + Sync> Route<S> {
         summary: &'static str,
         handler: impl Handler<T, S>,
     ) -> Self {
-        Self::new(
-            ("DELETE", MethodFilter::DELETE),
-            path,
-            need,
-            summary,
-            ErasedHandler::new(handler),
-        )
+        let handler = routing::delete(ErasedHandler::new(handler));
+        Self::new("DELETE", path, need, summary, handler)
     }
 
     fn new(
-        (method, filter): (&'static str, MethodFilter),
+        method: &'static str,
         path: &'static str,
         need: Need,
         summary: &'static str,
-        handler: ErasedHandler<S>,
+        handler: MethodRouter<S>,
     ) -> Self {
-        let handler = axum::routing::on(filter, handler);
         let touches = Touches::Everything;
         let operation = Operation::Other;
         let stores = matches!(need, Need::WriteValues);
@@ -221,19 +195,20 @@ impl RefusedRequest {
             .path_and_query()
             .map_or("/", |path| path.as_str())
             .to_owned();
-        let accept = request
-            .headers()
-            .get(header::ACCEPT)
-            .and_then(|accept| accept.to_str().ok());
-        let accepts_html = accept.is_some_and(|accept| accept.contains("text/html"));
         Self {
             method: request.method().clone(),
             path_and_query,
-            accepts_html,
+            accepts_html: accepts_html(request),
             headers: request.headers().clone(),
             caller: request.extensions().get().cloned(),
         }
     }
+}
+
+pub(crate) fn accepts_html(request: &Request) -> bool {
+    let accept = request.headers().get(header::ACCEPT);
+    let accept = accept.and_then(|accept| accept.to_str().ok());
+    accept.is_some_and(|accept| accept.contains("text/html"))
 }
 
 /// Renders an error from the middleware in the format of one [`RouteSet`], such as JSON or an HTML

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::gate::{self, Gate};
 use crate::problem::{Problem, ProblemNote};
+use crate::route::accepts_html;
 use crate::{cors, host, path, peer, readiness};
 use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
@@ -238,11 +239,7 @@ fn is_read(request: &Request) -> bool {
 
 /// Whether the browser loads a whole page. Scripts, images and `fetch` do not ask for HTML.
 fn is_navigation(request: &Request) -> bool {
-    let accept = request
-        .headers()
-        .get(header::ACCEPT)
-        .and_then(|accept| accept.to_str().ok());
-    is_read(request) && accept.is_some_and(|accept| accept.contains("text/html"))
+    is_read(request) && accepts_html(request)
 }
 
 /// Whether a person sees the response: that of a navigation, or of a form.
@@ -299,10 +296,7 @@ fn no_pages(error: &CallError) -> Problem {
 
 fn app_unavailable() -> Problem {
     let detail = "the app does not run on this machine yet; nothing was changed; try again";
-    let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail);
-    Problem {
-        retry_after_s: Some(1),
-        outcome: Some("failed"),
-        ..problem
-    }
+    Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail)
+        .outcome("failed")
+        .retry_after(1)
 }
