@@ -43,11 +43,7 @@ pub struct Search {
 impl Search {
     /// Parses the filters from the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let since = query
-            .text("since")?
-            .filter(|since| !since.is_empty())
-            .unwrap_or("1d")
-            .to_owned();
+        let since = query.non_empty("since")?.unwrap_or("1d").to_owned();
         Filter::instant(&since).map_err(|why| bad_parameter("since", why))?;
         let node = match query.text("node")? {
             None | Some("") => None,
@@ -55,7 +51,7 @@ impl Search {
         };
 
         Ok(Self {
-            text: query.text("text")?.unwrap_or_default().trim().to_owned(),
+            text: query.text_or_empty("text")?.trim().to_owned(),
             since,
             node,
         })

@@ -37,23 +37,22 @@ pub struct AlarmView {
     pub remedy: Option<Remedy>,
 }
 
+/// Returns a machine's name, or its id if the name is unknown.
+pub fn name_of(names: &Names, node: NodeId) -> String {
+    let name = names.get(&node).cloned();
+    name.unwrap_or_else(|| format!("machine {node}"))
+}
+
 /// The alarms that one machine sees.
 pub fn of(alarms: &[Alarm], names: &Names) -> Vec<AlarmView> {
-    views(
-        &alarms.iter().map(AlarmDocument::from).collect::<Vec<_>>(),
-        names,
-    )
+    let documents: Vec<_> = alarms.iter().map(AlarmDocument::from).collect();
+    views(&documents, names)
 }
 
 /// The alarms of all machines.
 pub fn of_all(reported: &[ReportedAlarm], names: &Names) -> Vec<AlarmView> {
-    views(
-        &reported
-            .iter()
-            .map(|reported| reported.alarm.clone())
-            .collect::<Vec<_>>(),
-        names,
-    )
+    let documents: Vec<_> = reported.iter().map(|it| it.alarm.clone()).collect();
+    views(&documents, names)
 }
 
 fn views(alarms: &[AlarmDocument], names: &Names) -> Vec<AlarmView> {
@@ -80,12 +79,7 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
     let (root, others) = group.split_first()?;
     let code = Code::named(&root.code);
     let name = match root.node {
-        Some(node) if root.also_on.is_empty() => Some(
-            names
-                .get(&node)
-                .cloned()
-                .unwrap_or_else(|| format!("machine {node}")),
-        ),
+        Some(node) if root.also_on.is_empty() => Some(name_of(names, node)),
         Some(_) | None => None,
     };
 

@@ -228,7 +228,7 @@ async fn receive_package(upload: Upload) -> Result<Vec<u8>, NodeError> {
 
 pub async fn submit_action(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let Some(plan) = Box::pin(execute_action(&node, &visit, &form)).await? else {
-        return Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do"))));
+        return Ok(page::see_done(PAGE, form.text("do")));
     };
 
     // The result may show a sink's secret once.
@@ -312,18 +312,18 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, form: Form) -
             .map(|changed| if changed { "server" } else { "unchanged" }),
     };
 
-    Ok(page::see_other(&format!("{PAGE}?done={}", done?)))
+    Ok(page::see_done(PAGE, done?))
 }
 
 pub async fn submit_secret(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     let (value, done) = match (form.text("do"), secrets::from_typed(form.text("value"))) {
         ("remove", _) => (None, "secret-removed"),
         (_, value) if value.is_empty() => {
-            return Ok(page::see_other(&format!("{PAGE}?done=unchanged")));
+            return Ok(page::see_done(PAGE, "unchanged"));
         }
         (_, value) => (Some(Secret::new(value)), "secret"),
     };
 
     secrets::set(&node.control, &visit.caller, form.text("name"), value).await?;
-    Ok(page::see_other(&format!("{PAGE}?done={done}")))
+    Ok(page::see_done(PAGE, done))
 }

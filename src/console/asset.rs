@@ -39,8 +39,7 @@ pub fn url(name: &str) -> String {
 }
 
 pub async fn show(request: Request) -> Result<Response, Refused> {
-    let response = respond(request.uri().path(), request.headers());
-    std::future::ready(response).await
+    respond(request.uri().path(), request.headers())
 }
 
 fn respond(path: &str, headers: &HeaderMap) -> Result<Response, Refused> {

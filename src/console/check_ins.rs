@@ -59,17 +59,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 pub async fn check_in(State(node): State<Node>) -> Answer {
     Box::pin(node.hub.check_in_now()).await?;
-    Ok(page::see_other(&format!("{PATH}?done=checked-in")))
+    Ok(page::see_done(PATH, "checked-in"))
 }
 
 /// Checks an offer, and leads to the same confirmation page as an uploaded file does.
 pub async fn check_offer(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let unknown = || {
-        Problem::bad_request(
-            "bad_parameter",
-            "`kind` is `release` or `app`; nothing was changed",
-        )
-    };
+    let unknown = || Problem::bad_parameter("`kind` is `release` or `app`; nothing was changed");
     let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
 
     match Box::pin(node.hub.take_offer(

@@ -5,6 +5,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
+use crate::filter_form::FilterForm;
 use crate::logs;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
@@ -59,10 +60,6 @@ struct CrashReportPage {
     parts: Vec<(&'static str, Vec<String>)>,
 }
 
-/// The filter as it was typed, with one text for each of `crashes::PARAMETERS`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct FilterForm([String; 6]);
-
 /// Reports of one cause, the newest first.
 pub(super) struct Group {
     pub(super) cause: String,
@@ -97,7 +94,7 @@ impl CrashListView {
         query: &Query,
         find: impl AsyncFnOnce(CrashQuery) -> Result<CrashesView, Problem>,
     ) -> Result<Self, Problem> {
-        let filter = FilterForm::of(query)?;
+        let filter = FilterForm::of(query, &crashes::PARAMETERS)?.trimmed();
         let found = match crashes::read(query) {
             Ok(crash_query) => find(crash_query).await?,
             // An invalid filter is explained on the page, beside its form.
@@ -174,53 +171,6 @@ pub(super) fn parts(report: &Report) -> Vec<(&'static str, Vec<String>)> {
         .collect()
 }
 
-impl FilterForm {
-    fn of(query: &Query) -> Result<Self, Problem> {
-        let mut form = Self::default();
-        for (name, slot) in crashes::PARAMETERS.into_iter().zip(&mut form.0) {
-            query
-                .text(name)?
-                .unwrap_or_default()
-                .trim()
-                .clone_into(slot);
-        }
-        Ok(form)
-    }
-
-    /// Returns a parameter for display. It is reduced to one line, because somebody else may have
-    /// crafted the URL.
-    pub fn get(&self, name: &str) -> String {
-        let named = crashes::PARAMETERS
-            .into_iter()
-            .zip(&self.0)
-            .find(|(known, _)| *known == name);
-        named
-            .map(|(_, value)| text::one_line(value))
-            .unwrap_or_default()
-    }
-
-    /// Whether nothing is filtered.
-    pub fn is_empty(&self) -> bool {
-        self.0.iter().all(String::is_empty)
-    }
-
-    pub(super) fn has_more_than_text(&self) -> bool {
-        crashes::PARAMETERS
-            .into_iter()
-            .any(|name| name != "text" && !self.get(name).is_empty())
-    }
-
-    /// Returns the filter as a query string.
-    pub fn query(&self) -> String {
-        let given = crashes::PARAMETERS
-            .into_iter()
-            .zip(&self.0)
-            .filter(|(_, value)| !value.is_empty());
-        let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
-        pairs.collect::<Vec<_>>().join("&")
-    }
-}
-
 /// Groups reports by cause. The cause that was seen last comes first.
 fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
@@ -248,10 +198,7 @@ fn group_by_cause(views: Vec<CrashView>) -> Vec<Group> {
 
 /// Shortens a reason to `REASON_CHARS` characters.
 pub fn begin(reason: &str) -> String {
-    match reason.char_indices().nth(REASON_CHARS) {
-        Some((at, _)) => format!("{}…", reason.get(..at).unwrap_or_default()),
-        None => reason.to_owned(),
-    }
+    show::shortened(reason, REASON_CHARS)
 }
 
 /// The first clause of a reason, as the name of its cause.

@@ -8,6 +8,7 @@ use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use ringfort_node::Node;
 
+use crate::show;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
@@ -126,16 +127,17 @@ pub fn key_of(query: &Query) -> Result<Key, Problem> {
 
 /// The problem of an error. A failed condition gets `detail`, because the user has never sent one.
 pub fn explain_conflict(error: NodeError, detail: &str) -> Problem {
-    let is_conflict = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
-    let problem = Problem::from(error);
-    if is_conflict {
-        Problem {
-            detail: detail.to_owned(),
-            ..problem
-        }
-    } else {
-        problem
+    if !is_conflict(&error) {
+        return error.into();
     }
+    Problem {
+        detail: detail.to_owned(),
+        ..error.into()
+    }
+}
+
+fn is_conflict(error: &NodeError) -> bool {
+    matches!(error, NodeError::Refused(Refusal::ConditionFailed))
 }
 
 /// Parses a typed time to live. Returns `None` if the field is empty.
@@ -182,11 +184,7 @@ pub fn shown_short(bytes: &[u8]) -> String {
 
 /// Like [`shown`], but cuts the text after `chars_max` characters.
 pub fn shown_within(bytes: &[u8], chars_max: usize) -> String {
-    let whole = shown(bytes);
-    match whole.char_indices().nth(chars_max) {
-        Some((end, _)) => format!("{}…", whole.get(..end).unwrap_or_default()),
-        None => whole,
-    }
+    show::shortened(&shown(bytes), chars_max)
 }
 
 /// Appends a character, or its escape sequence if it is invisible or misleading.

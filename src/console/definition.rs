@@ -9,6 +9,26 @@ use serde_json::{Map, Value};
 use crate::form;
 use crate::form::Form;
 use ringfort_http::problem::Problem;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+
+/// What a visitor may do with sinks or with sources.
+#[derive(Clone, Copy)]
+pub struct Rights {
+    pub operate: bool,
+    pub define: bool,
+    pub read: bool,
+}
+
+impl Rights {
+    pub fn of(caller: &Caller, may_define: fn(&Caller) -> bool) -> Self {
+        Self {
+            operate: caller.may(Need::Operate),
+            define: may_define(caller),
+            read: caller.may(Need::ReadData),
+        }
+    }
+}
 
 /// The fields of a definition that its form has. A secret is none of them, so it never goes back to
 /// the browser.

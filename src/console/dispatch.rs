@@ -179,5 +179,5 @@ pub async fn read_html(body: Body) -> Result<String, Problem> {
 }
 
 fn no_page() -> Problem {
-    Problem::bad_request("bad_parameter", "this is no page of the console")
+    Problem::bad_parameter("this is no page of the console")
 }

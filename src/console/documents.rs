@@ -198,11 +198,8 @@ fn terms(node: &Node, form: &Form, based_on: Option<u64>) -> Result<VersionOptio
 }
 
 fn redirect_to_version(name: &str, (number, is_new): (u64, bool)) -> Response {
-    page::see_other(&format!(
-        "{}?v={number}&done={}",
-        url_of(name),
-        if is_new { "saved" } else { "same" }
-    ))
+    let done = if is_new { "saved" } else { "same" };
+    page::see_done(&format!("{}?v={number}", url_of(name)), done)
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
@@ -210,12 +207,11 @@ pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     documents.retain(|document| document.name != routes::NAME);
 
     let page = Page::new(&node, &visit, Section::Data, "Documents");
-    std::future::ready(page::render(&DocumentListPage {
+    page::render(&DocumentListPage {
         page,
         documents,
         editor: Editor::default(),
-    }))
-    .await
+    })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -424,8 +420,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         document_page.trial = (path.to_owned(), describe_route(&node, path).await?);
     }
     query
-        .text("find")?
-        .unwrap_or_default()
+        .text_or_empty("find")?
         .trim()
         .clone_into(&mut document_page.rules.find);
     if let Some(path) = query.text("rule")? {
@@ -493,10 +488,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 
     if let Ok(number) = form.text("cancel").parse() {
         node.documents.cancel(&visit.caller, &name, number).await?;
-        return Ok(page::see_other(&format!(
-            "{}?done=cancelled",
-            url_of(&name)
-        )));
+        return Ok(page::see_done(&url_of(&name), "cancelled"));
     }
 
     if form.text("remove") == "yes" {
@@ -511,7 +503,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 },
             )
             .await?;
-        return Ok(page::see_other(&format!("{}?done=removed", url_of(&name))));
+        return Ok(page::see_done(&url_of(&name), "removed"));
     }
 
     let mut editor = Editor::of(&form, &name);
@@ -535,11 +527,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 "version {replaced} has been replaced, has been cancelled or has taken effect since you opened the form; \
                  nothing was saved; saving again adds a version beside those that are staged now: {others}"
             );
-            return Err(
-                Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail)
-                    .in_field("text")
-                    .into(),
-            );
+            return Err(stale::conflict(detail).in_field("text").into());
         }
     }
 
@@ -563,10 +551,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
                 ..error.into()
             }
         })?;
-    Ok(page::see_other(&format!(
-        "{}?v={number}&done=replaced",
-        url_of(&name)
-    )))
+    let url = format!("{}?v={number}", url_of(&name));
+    Ok(page::see_done(&url, "replaced"))
 }
 
 /// Saves the table in force with one rule added, changed or removed.

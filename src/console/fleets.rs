@@ -68,12 +68,8 @@ impl FleetsPage {
         name: Option<&str>,
         after: &str,
     ) -> Result<Self, NodeError> {
-        let page = Page::new(
-            node,
-            visit,
-            Section::Devices,
-            name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}")),
-        );
+        let title = name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}"));
+        let page = Page::new(node, visit, Section::Devices, title);
         let (fleet, blocked) = match name {
             Some(name) => (
                 Some(node.fleets.view(name).await?),
@@ -169,13 +165,8 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
-    let fleet_page = FleetsPage::of(
-        &node,
-        &visit,
-        Some(&name),
-        query.text("after")?.unwrap_or_default(),
-    )
-    .await?;
+    let fleet_page =
+        FleetsPage::of(&node, &visit, Some(&name), query.text_or_empty("after")?).await?;
     let choice = PresenceFilter::of(&query)?;
 
     let buckets = node.presence.bucket_names();
@@ -221,7 +212,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.fleets
         .put(&visit.caller, name, &document(&form)?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -231,14 +222,14 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .edited(&form)?;
 
     node.fleets.put(&visit.caller, &name, &edited).await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = FLEET_PARAM.extract(&uri)?;
     form.confirm("confirm", "fleet", &name)?;
     node.fleets.remove(&visit.caller, &name).await?;
-    Ok(page::see_other(&format!("{LIST}?done=remove")))
+    Ok(page::see_done(LIST, "remove"))
 }
 
 /// `POST /fleets/{name}/device`: blocks or unblocks a device, or removes it from the list.
@@ -247,22 +238,13 @@ pub async fn change_device(State(node): State<Node>, visit: Visit, uri: Uri, for
     let id = form.text("id");
     if form.text("do") == "remove" {
         node.devices.forget(&visit.caller, &name, id).await?;
-        return Ok(page::see_other(&format!(
-            "{}?done=removed",
-            crate::devices::PATH
-        )));
+        return Ok(page::see_done(crate::devices::PATH, "removed"));
     }
 
-    let done = if form.text("do") == "unblock" {
-        "unblock"
-    } else {
-        "block"
-    };
+    let blocks = form.text("do") != "unblock";
     node.fleets
-        .set_blocked(&visit.caller, &name, vec![id.to_owned()], done == "block")
+        .set_blocked(&visit.caller, &name, vec![id.to_owned()], blocks)
         .await?;
-    Ok(page::see_other(&format!(
-        "{}&done={done}",
-        devices::url(&name, id)
-    )))
+    let done = if blocks { "block" } else { "unblock" };
+    Ok(page::see_done(&devices::url(&name, id), done))
 }

@@ -102,7 +102,7 @@ impl FromRequestParts<Node> for Form {
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Refused> {
         let ReceivedForm(form) = parts.extensions.get().cloned().ok_or_else(not_a_form)?;
-        std::future::ready(Ok(form?)).await
+        Ok(form?)
     }
 }
 

@@ -26,6 +26,7 @@ mod devices;
 pub mod diagnostics;
 mod dispatch;
 pub mod documents;
+mod filter_form;
 mod fleets;
 pub mod form;
 mod html;

@@ -66,7 +66,7 @@ pub(crate) async fn stream(
         .map(str::to_owned);
 
     if let Some(url) = &page {
-        let unknown = || Problem::bad_request("bad_parameter", "`page` is no page of the console");
+        let unknown = || Problem::bad_parameter("`page` is no page of the console");
         let route = dispatch::page_route(url).ok_or_else(unknown)?;
         if page::local_path(url) != url {
             return Err(unknown().into());
@@ -92,7 +92,7 @@ pub(crate) async fn stream(
         let events = Box::pin(live.next()).await?;
         Some((Ok::<Bytes, Infallible>(events.into()), live))
     });
-    std::future::ready(Ok(sse::answer(Body::from_stream(events)))).await
+    Ok(sse::answer(Body::from_stream(events)))
 }
 
 impl LiveStream {
@@ -181,8 +181,7 @@ impl LiveStream {
         let main = page
             .split_once("<main")
             .and_then(|(_, rest)| rest.split_once('>')?.1.rsplit_once("</main>"));
-        let (main, _) = main
-            .ok_or_else(|| Problem::bad_request("bad_parameter", "this page has no live part"))?;
+        let (main, _) = main.ok_or_else(|| Problem::bad_parameter("this page has no live part"))?;
         Ok(main.to_owned())
     }
 

@@ -80,15 +80,14 @@ pub async fn sign_in_form(
     let query = Query::parse(&uri, &["next"])?;
     let next = page::local_path(query.text("next")?.unwrap_or("/"));
 
-    let response = if visit.is_htmx {
+    if visit.is_htmx {
         // htmx requested a fragment after the session ended, so the whole page must be replaced.
         Ok(htmx_sign_in_redirect(&headers))
     } else if node.access.is_unclaimed() && !node.sign_on.is_set_up() {
         Ok(page::see_other("/claim"))
     } else {
         page::render(&SignInPage::new(&node, &visit, next))
-    };
-    std::future::ready(response).await
+    }
 }
 
 /// Builds a response that makes htmx leave its current page for the sign-in page.
@@ -209,13 +208,12 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
 }
 
 pub async fn claim_form(State(node): State<Node>, visit: Visit) -> Answer {
-    let response = if node.access.is_unclaimed() {
+    if node.access.is_unclaimed() {
         let page = Page::new(&node, &visit, Section::Outside, "Welcome");
         page::render(&ClaimPage { page })
     } else {
         Ok(page::see_other("/sign-in"))
-    };
-    std::future::ready(response).await
+    }
 }
 
 pub async fn claim(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -264,7 +262,7 @@ pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Re
         HeaderValue::try_from(format!("0; url={url}").into_bytes())
             .map(|location| (header::REFRESH, location)),
     );
-    std::future::ready(Ok(response)).await
+    Ok(response)
 }
 
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {

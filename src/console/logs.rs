@@ -10,9 +10,10 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
+use crate::filter_form::FilterForm;
 use crate::members;
+use crate::page;
 use crate::page::{Answer, Page, Refused, Section, Visit};
-use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_ROWS_MAX};
 use ringfort_base::time::WallTime;
@@ -51,7 +52,7 @@ pub const LOGS: &str = "/logs";
 pub const DOWNLOAD: &str = "/logs/{file}";
 
 /// The query parameters that filter the lines.
-const FILTERS: [&str; 8] = [
+pub(super) const FILTERS: [&str; 8] = [
     "node", "level", "target", "text", "regex", "since", "until", "repeats",
 ];
 
@@ -77,82 +78,6 @@ struct LogsView {
     is_newest: bool,
     damaged: u64,
     departed: Option<String>,
-}
-
-/// The submitted filter values, in the order of `FILTERS`.
-#[derive(Clone, Default)]
-pub struct FilterForm([String; 8]);
-
-impl FilterForm {
-    pub(super) fn from_query(query: &Query) -> Result<Self, Problem> {
-        let mut given = Self::default();
-        for (name, slot) in FILTERS.into_iter().zip(&mut given.0) {
-            *slot = query.text(name)?.unwrap_or_default().to_owned();
-        }
-        Ok(given)
-    }
-
-    /// A filter's value, sanitized for display, because the URL may come from an untrusted link.
-    pub fn get(&self, name: &str) -> String {
-        let named = FILTERS
-            .into_iter()
-            .zip(&self.0)
-            .find(|(known, _)| *known == name);
-        named
-            .map(|(_, value)| text::one_line(value))
-            .unwrap_or_default()
-    }
-
-    /// Whether no filter is set.
-    pub fn is_empty(&self) -> bool {
-        self.0.iter().all(String::is_empty)
-    }
-
-    fn has_advanced_filters(&self) -> bool {
-        ["since", "until", "regex", "target", "repeats"]
-            .into_iter()
-            .any(|name| !self.get(name).is_empty())
-    }
-
-    fn repeats(&self) -> Result<Repeats, Problem> {
-        match self.get("repeats").as_str() {
-            "" => Ok(Repeats::Fold),
-            "list" => Ok(Repeats::List),
-            _ => Err(Problem::bad_request(
-                "bad_parameter",
-                "`repeats` is empty or list",
-            )),
-        }
-    }
-
-    fn with_period(&self, since: &str, until: &str) -> Self {
-        let mut filters = self.clone();
-        for (name, value) in FILTERS.into_iter().zip(&mut filters.0) {
-            match name {
-                "since" => since.clone_into(value),
-                "until" => until.clone_into(value),
-                _ => {}
-            }
-        }
-        filters
-    }
-
-    fn with_node(&self, node: NodeId) -> Self {
-        let mut filters = self.clone();
-        let [first, ..] = &mut filters.0;
-        *first = node.to_string();
-        filters
-    }
-
-    /// The filters as a URL query string.
-    pub fn query(&self) -> String {
-        let given = FILTERS
-            .into_iter()
-            .zip(&self.0)
-            .filter(|(_, value)| !value.is_empty());
-        let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
-        pairs.collect::<Vec<_>>().join("&")
-    }
 }
 
 /// A line as the page shows it.
@@ -219,15 +144,13 @@ pub(super) fn row(line: LineView) -> LogRow {
 
 /// Parses the filters, and searches the logs of all machines.
 async fn load_view(node: &Node, query: &Query) -> Result<LogsView, Problem> {
-    let given = FilterForm::from_query(query)?;
-    let repeats = given.repeats()?;
-    let nodes = node
-        .control
-        .state()
-        .members
-        .iter()
-        .map(|(id, member)| (*id, member.name.clone()))
-        .collect();
+    let given = FilterForm::of(query, &FILTERS)?;
+    let repeats = match given.get("repeats").as_str() {
+        "" => Repeats::Fold,
+        "list" => Repeats::List,
+        _ => return Err(Problem::bad_parameter("`repeats` is empty or list")),
+    };
+    let nodes = node.control.node_names();
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let view = LogsView {
         given,
@@ -277,7 +200,7 @@ async fn search(node: &Node, query: &LogQuery) -> Result<LogPage, Problem> {
             SearchError::TooLong { what } => what,
             SearchError::Regex { .. } => "regex",
         };
-        Problem::bad_request("bad_parameter", text::one_line(&error.to_string())).in_field(field)
+        Problem::bad_parameter(text::one_line(&error.to_string())).in_field(field)
     })
 }
 

@@ -2,7 +2,7 @@
 //! so they reveal nothing about the cluster, and the rescue console can use them too.
 
 use axum::extract::Request;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 
 use crate::page::{Answer, Theme};
@@ -19,16 +19,12 @@ pub const HOME: &str = ringfort_manual::HOME;
 pub const PAGE: &str = "/manual/{*page}";
 
 pub async fn add_slash() -> Response {
-    std::future::ready(page::see_other(HOME)).await
+    page::see_other(HOME)
 }
 
 /// `GET /manual/?q=` and `GET /manual/{page}`.
 pub async fn show(request: Request) -> Answer {
-    let response = render(request.uri(), request.headers());
-    std::future::ready(response).await
-}
-
-fn render(uri: &Uri, headers: &HeaderMap) -> Answer {
+    let uri = request.uri();
     let query = query::bytes_of(uri, "q")?.unwrap_or_default();
     let query = String::from_utf8_lossy(&query);
     let url = uri.path_and_query().map_or(HOME, |target| target.as_str());
@@ -36,7 +32,7 @@ fn render(uri: &Uri, headers: &HeaderMap) -> Answer {
         path: uri.path(),
         query: &query,
         current_url: url,
-        theme: Theme::of(headers).name(),
+        theme: Theme::of(request.headers()).name(),
         asset: asset::url,
     };
 

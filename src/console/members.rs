@@ -13,7 +13,6 @@ use crate::{form, page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_cluster::join::Invitation;
 use ringfort_cluster::members::{
     DrainView, FiguresView, Liveness, MemberView, PeerLink, ServingState,
 };
@@ -61,18 +60,13 @@ impl MemberFilter {
             None | Some("all") => false,
             Some("trouble") => true,
             Some(_) => {
-                return Err(Refused(Problem::bad_request(
-                    "bad_parameter",
+                return Err(Refused(Problem::bad_parameter(
                     "`show` is not one of: all, trouble",
                 )));
             }
         };
 
-        let find = query
-            .text("find")?
-            .unwrap_or_default()
-            .trim()
-            .to_lowercase();
+        let find = query.text_or_empty("find")?.trim().to_lowercase();
         Ok(Self {
             find,
             only_troubled,
@@ -87,14 +81,6 @@ impl MemberFilter {
             "show={show}&find={}&after={after}",
             show::escaped(&self.find)
         )
-    }
-
-    pub fn find(&self) -> &str {
-        &self.find
-    }
-
-    pub fn only_troubled(&self) -> bool {
-        self.only_troubled
     }
 
     /// Whether a machine passes the filter, regardless of the page that it is on.
@@ -120,6 +106,7 @@ struct MembersPage {
 }
 
 /// The join commands of new invites, one for each machine. They are shown only once.
+#[derive(Default)]
 pub struct JoinCommands {
     commands: Vec<String>,
     /// The time at which the invites expire.
@@ -128,24 +115,6 @@ pub struct JoinCommands {
     seeds: Vec<String>,
     /// A sentence that describes which devices can reach the new machines.
     devices: String,
-}
-
-impl JoinCommands {
-    pub fn commands(&self) -> &[String] {
-        &self.commands
-    }
-
-    pub fn expires(&self) -> &str {
-        &self.expires
-    }
-
-    pub fn seeds(&self) -> &[String] {
-        &self.seeds
-    }
-
-    pub fn devices(&self) -> &str {
-        &self.devices
-    }
 }
 
 struct MembersView {
@@ -171,22 +140,68 @@ struct PageLinks {
 /// A status indicator. It has an icon and a word, so that it never depends on colour alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Light {
-    /// The CSS class: `ok`, `warn`, `bad`, or empty for a neutral status.
-    pub kind: &'static str,
+    pub tone: Tone,
     pub icon: &'static str,
     pub word: &'static str,
+    age: Age,
+}
+
+/// The colour of an indicator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tone {
+    Neutral,
+    Ok,
+    Warn,
+    Bad,
+}
+
+/// What the age of a machine's state means for the status that an indicator shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Age {
+    /// The machine is up. Only this status dates from its start.
+    Uptime,
+    /// The machine does not respond.
+    Absence,
+    /// The status began at another time, as a drain or a leave does.
+    Unrelated,
 }
 
 impl Light {
-    /// Whether the indicator shows `up`. Only this state dates from the machine's start; a drain or
-    /// a leave begins later.
-    pub fn is_up(self) -> bool {
-        self.word == "up"
+    pub fn new(tone: Tone, icon: &'static str, word: &'static str) -> Self {
+        Self {
+            tone,
+            icon,
+            word,
+            age: Age::Unrelated,
+        }
     }
 
-    /// Whether the indicator shows a machine that does not respond.
+    fn with_age(self, age: Age) -> Self {
+        Self { age, ..self }
+    }
+
+    pub fn is_up(self) -> bool {
+        self.age == Age::Uptime
+    }
+
     pub fn is_absent(self) -> bool {
-        matches!(self.word, "down" | "stopped" | "not answering")
+        self.age == Age::Absence
+    }
+
+    pub fn needs_attention(self) -> bool {
+        matches!(self.tone, Tone::Warn | Tone::Bad)
+    }
+}
+
+impl Tone {
+    /// Returns the CSS class.
+    pub fn class(self) -> &'static str {
+        match self {
+            Self::Neutral => "",
+            Self::Ok => "ok",
+            Self::Warn => "warn",
+            Self::Bad => "bad",
+        }
     }
 }
 
@@ -226,18 +241,20 @@ pub struct MemberRow {
 
 /// Returns the indicator for a machine's membership state.
 pub fn state(member: &MemberView) -> Light {
-    let (kind, icon, word) = match (&member.state, member.part) {
-        _ if member.is_arriving => ("", "clock", "joining"),
-        (Liveness::Up, MemberState::Leaving) => ("warn", "clock", "leaving"),
-        (Liveness::Up, MemberState::Joining) if member.waits => ("", "clock", "waiting"),
-        (Liveness::Up, MemberState::Joining) => ("", "clock", "joining"),
-        (Liveness::Up, _) => ("ok", "ok", "up"),
-        (Liveness::Suspect, _) => ("warn", "warn", "not answering"),
-        (Liveness::Stopping, _) => ("warn", "clock", "stopped"),
-        (Liveness::Gone, _) => ("bad", "bad", "stopped"),
-        _ => ("bad", "bad", "down"),
-    };
-    Light { kind, icon, word }
+    let absent = |tone, icon, word| Light::new(tone, icon, word).with_age(Age::Absence);
+    match (&member.state, member.part) {
+        _ if member.is_arriving => Light::new(Tone::Neutral, "clock", "joining"),
+        (Liveness::Up, MemberState::Leaving) => Light::new(Tone::Warn, "clock", "leaving"),
+        (Liveness::Up, MemberState::Joining) if member.waits => {
+            Light::new(Tone::Neutral, "clock", "waiting")
+        }
+        (Liveness::Up, MemberState::Joining) => Light::new(Tone::Neutral, "clock", "joining"),
+        (Liveness::Up, _) => Light::new(Tone::Ok, "ok", "up").with_age(Age::Uptime),
+        (Liveness::Suspect, _) => absent(Tone::Warn, "warn", "not answering"),
+        (Liveness::Stopping, _) => absent(Tone::Warn, "clock", "stopped"),
+        (Liveness::Gone, _) => absent(Tone::Bad, "bad", "stopped"),
+        _ => absent(Tone::Bad, "bad", "down"),
+    }
 }
 
 /// Returns the label of an earlier state, in the same terms as [`state`].
@@ -251,27 +268,29 @@ pub fn past_state(state: &Liveness) -> &str {
 
 /// Returns the indicator for this node's connection to a machine.
 pub fn link(member: &MemberView) -> Light {
-    let (kind, icon, word) = match member.link {
-        PeerLink::Good => ("ok", "ok", "connected"),
-        PeerLink::Broken if !member.is_arriving => ("bad", "bad", "not connected"),
-        PeerLink::Broken | PeerLink::Unknown | PeerLink::Newer(_) => ("", "clock", "connecting"),
-    };
-    Light { kind, icon, word }
+    match member.link {
+        PeerLink::Good => Light::new(Tone::Ok, "ok", "connected"),
+        PeerLink::Broken if !member.is_arriving => Light::new(Tone::Bad, "bad", "not connected"),
+        PeerLink::Broken | PeerLink::Unknown | PeerLink::Newer(_) => {
+            Light::new(Tone::Neutral, "clock", "connecting")
+        }
+    }
 }
 
 /// Returns the indicator for whether a machine serves devices.
 pub fn serving(member: &MemberView) -> Light {
-    let (kind, icon, word) = match member.serving {
-        _ if member.is_arriving => ("", "clock", "starting"),
+    match member.serving {
+        _ if member.is_arriving => Light::new(Tone::Neutral, "clock", "starting"),
         // The last report of a machine that is down no longer applies.
-        _ if !is_running(member) => ("bad", "bad", "not serving"),
-        ServingState::Yes if member.loopback_only => ("", "lock", "local access only"),
-        ServingState::Yes => ("ok", "ok", "serving"),
-        ServingState::Draining => ("warn", "pause", "draining"),
-        ServingState::Recovering => ("warn", "clock", "recovering"),
-        ServingState::No | ServingState::Newer(_) => ("bad", "bad", "not serving"),
-    };
-    Light { kind, icon, word }
+        _ if !is_running(member) => Light::new(Tone::Bad, "bad", "not serving"),
+        ServingState::Yes if member.loopback_only => {
+            Light::new(Tone::Neutral, "lock", "local access only")
+        }
+        ServingState::Yes => Light::new(Tone::Ok, "ok", "serving"),
+        ServingState::Draining => Light::new(Tone::Warn, "pause", "draining"),
+        ServingState::Recovering => Light::new(Tone::Warn, "clock", "recovering"),
+        ServingState::No | ServingState::Newer(_) => Light::new(Tone::Bad, "bad", "not serving"),
+    }
 }
 
 /// Explains a machine's state in one sentence.
@@ -322,7 +341,6 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
     let is_down = !is_running(&member) && !member.is_arriving;
     let figures = if is_down { None } else { member.figures };
     let is_disk_low = figures.as_ref().is_some_and(is_low);
-    let is_healthy = |light: Light| matches!(light.kind, "ok" | "");
 
     MemberRow {
         id: member.id.0,
@@ -331,9 +349,9 @@ fn row(local_id: NodeId, member: MemberView) -> MemberRow {
         is_leaving: !is_down && member.part == MemberState::Leaving,
         zone: member.zone,
         needs_attention: is_disk_low
-            || !is_healthy(state)
-            || !is_healthy(link)
-            || !is_healthy(serving),
+            || [state, link, serving]
+                .into_iter()
+                .any(Light::needs_attention),
         is_loopback_only: member.serving == ServingState::Yes && member.loopback_only,
         is_reachable: member.url.is_some() && !member.loopback_only,
         waits: member
@@ -371,7 +389,7 @@ fn view_of_rows(mut all: Vec<MemberRow>, filter: &MemberFilter) -> MembersView {
     if all.iter().any(|row| row.is_reachable) {
         for row in all.iter_mut().filter(|row| row.is_loopback_only) {
             row.needs_attention = true;
-            row.serving.kind = "warn";
+            row.serving.tone = Tone::Warn;
         }
     }
 
@@ -505,11 +523,10 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done_of(&query, &messages)?;
     let filter = MemberFilter::of(&query)?;
 
-    std::future::ready(page::render(&MembersPage {
+    page::render(&MembersPage {
         done,
         ..new_page(&node, &visit, filter)
-    }))
-    .await
+    })
 }
 
 /// `POST /members/invite`: creates invites, and shows their join commands once.
@@ -562,28 +579,16 @@ async fn create_invites(
     let gone_for_good = form.text("gone") == "yes";
     let ttl = Duration::from_millis(query::ttl_ms("ttl", form.text("ttl"))?);
 
-    let mut join_commands = JoinCommands {
-        commands: Vec::new(),
-        expires: String::new(),
-        seeds: Vec::new(),
-        devices: String::new(),
-    };
+    let mut join_commands = JoinCommands::default();
     for _ in 0..count {
         let invitation = node
             .joins
             .invite(&visit.caller, ttl, replaces, gone_for_good)
             .await?;
-        let Invitation {
-            command,
-            expires_at,
-            seeds,
-            devices,
-            ..
-        } = invitation;
-        join_commands.commands.push(command);
-        join_commands.expires = expires_at;
-        join_commands.seeds = seeds;
-        join_commands.devices = show::sentence(&devices);
+        join_commands.commands.push(invitation.command);
+        join_commands.expires = invitation.expires_at;
+        join_commands.seeds = invitation.seeds;
+        join_commands.devices = show::sentence(&invitation.devices);
     }
     Ok(join_commands)
 }

@@ -13,7 +13,7 @@ use ringfort_diagnostics::history::availability::AvailabilityView;
 use crate::alarms::AlarmView;
 use crate::curves::{Charts, Curves};
 use crate::machine_charts::{self, Slots};
-use crate::members::Light;
+use crate::members::{Light, Tone};
 use crate::overview::workload::Workload;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
@@ -175,10 +175,7 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
     let known = Range::ALL.into_iter().find(|range| range.name() == name);
     known.ok_or_else(|| {
         let names = Range::ALL.map(Range::name).join(", ");
-        Refused(Problem::bad_request(
-            "bad_parameter",
-            format!("`range` is one of {names}"),
-        ))
+        Refused(Problem::bad_parameter(format!("`range` is one of {names}")))
     })
 }
 
@@ -265,7 +262,7 @@ fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
     let state = members::state(&member);
     let serving = members::serving(&member);
     // If a machine is up but does not serve normally, show that instead of its state.
-    let state = if state.kind == "ok" && serving.kind != "ok" && !serving.kind.is_empty() {
+    let state = if state.tone == Tone::Ok && serving.needs_attention() {
         serving
     } else {
         state
@@ -274,7 +271,7 @@ fn tile(local_id: NodeId, member: MemberView) -> MachineTile {
     MachineTile {
         id: member.id.0,
         is_local: member.id == local_id,
-        needs_attention: !matches!(state.kind, "ok" | "")
+        needs_attention: state.needs_attention()
             || member.figures.as_ref().is_some_and(members::is_low),
         figures: if members::is_running(&member) {
             member.figures

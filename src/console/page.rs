@@ -159,6 +159,19 @@ impl Visit {
         }
     }
 
+    /// The visit of a request that was rejected before it reached a handler.
+    pub(crate) fn of_refused(request: &RefusedRequest) -> Self {
+        let caller = request.caller.clone();
+        Self {
+            caller: caller.unwrap_or_else(|| Caller::anonymous(None)),
+            theme: Theme::of(&request.headers),
+            current_url: local_path(&request.path_and_query).to_owned(),
+            is_snapshot: true,
+            is_htmx: false,
+            secure: false,
+        }
+    }
+
     /// Binds the caller to the current control state. A change then fails if somebody else changes
     /// the same thing, or takes the same name, after the handler has checked it.
     pub async fn conditional(self, node: &Node) -> Self {
@@ -174,7 +187,7 @@ impl FromRequestParts<Node> for Visit {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _node: &Node) -> Result<Self, Infallible> {
-        std::future::ready(Ok(Self::of(&parts.uri, &parts.headers, &parts.extensions))).await
+        Ok(Self::of(&parts.uri, &parts.headers, &parts.extensions))
     }
 }
 
@@ -182,7 +195,7 @@ impl FromRequestParts<Rescue> for Visit {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _rescue: &Rescue) -> Result<Self, Infallible> {
-        std::future::ready(Ok(Self::of(&parts.uri, &parts.headers, &parts.extensions))).await
+        Ok(Self::of(&parts.uri, &parts.headers, &parts.extensions))
     }
 }
 
@@ -442,18 +455,24 @@ pub fn done_of(query: &Query, messages: &[(&str, &'static str)]) -> Result<&'sta
         .iter()
         .find(|(key, _)| *key == done)
         .map(|(_, message)| *message);
-    message.ok_or_else(|| {
-        Refused(Problem::bad_request(
-            "bad_parameter",
-            "`done` is not a word of this page",
-        ))
-    })
+    message.ok_or_else(|| Refused(Problem::bad_parameter("`done` is not a word of this page")))
 }
 
 /// Redirects the browser to `to` after a change, so that a reload does not repeat the change.
 pub fn see_other(to: &str) -> Response {
     let location = HeaderValue::from_bytes(to.as_bytes()).unwrap_or(HeaderValue::from_static("/"));
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
+}
+
+/// Redirects to the page at `url`, which shows the success message that [`done`] finds for `key`.
+pub fn see_done(url: &str, key: &str) -> Response {
+    see_with_parameter(url, &format!("done={key}"))
+}
+
+/// Redirects to `url` with one more parameter, which is given as `name=value`.
+pub fn see_with_parameter(url: &str, parameter: &str) -> Response {
+    let separator = if url.contains('?') { '&' } else { '?' };
+    see_other(&format!("{url}{separator}{parameter}"))
 }
 
 /// The error of a console handler. `?` converts a [`Problem`] or a [`NodeError`] into it.
@@ -493,10 +512,13 @@ struct RefusedPage<'p> {
 
 /// Renders the page of a refusal that belongs to no form.
 pub(crate) fn refuse(node: &Node, visit: &Visit, problem: &Problem) -> Response {
-    render_refusal_page(
-        Page::new(node, visit, Section::Outside, title(problem)),
+    let refused = RefusedPage {
+        page: Page::new(node, visit, Section::Outside, title(problem)),
         problem,
-    )
+        heading: heading(problem.status),
+        sentence: advice::of_problem(problem),
+    };
+    render_refused(problem, &refused).unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
 /// Builds the response for a request that is rejected before it reaches a handler. A browser gets a
@@ -531,37 +553,12 @@ pub fn rejection_response(node: &Node, problem: Problem, request: &RefusedReques
         problem.detail = "your session has ended; nothing was changed; sign in again".to_owned();
     }
 
-    let visit = Visit {
-        caller: request
-            .caller
-            .clone()
-            .unwrap_or_else(|| Caller::anonymous(None)),
-        theme: Theme::of(&request.headers),
-        current_url: local_path(&request.path_and_query).to_owned(),
-        is_snapshot: true,
-        is_htmx: false,
-        secure: false,
-    };
+    let visit = Visit::of_refused(request);
     add_security_headers(refuse(node, &visit, &problem))
 }
 
 pub(super) fn title(problem: &Problem) -> &'static str {
     problem.status.canonical_reason().unwrap_or("Refused")
-}
-
-fn render_refusal_page(page: Page, problem: &Problem) -> Response {
-    let heading = heading(problem.status);
-    let sentence = advice::of_problem(problem);
-    let rendered = render_refused(
-        problem,
-        &RefusedPage {
-            page,
-            problem,
-            heading,
-            sentence,
-        },
-    );
-    rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
 /// Returns the heading of a refusal's page.

@@ -82,8 +82,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .or(buckets.first().map(String::as_str))
         .unwrap_or_default()
         .to_owned();
-    let prefix = query.text("prefix")?.unwrap_or_default();
-    let after = query.text("after")?.unwrap_or_default();
+    let prefix = query.text_or_empty("prefix")?;
+    let after = query.text_or_empty("after")?;
     let shows_departed = query.text("only")? == Some("departed");
     let skip = query.number::<usize>("skip")?.unwrap_or(0);
 

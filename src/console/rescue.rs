@@ -19,7 +19,6 @@ use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};
 use ringfort_proto::access::scope::Need;
-use ringfort_runtime::caller::Caller;
 
 pub mod login;
 pub mod pages;
@@ -244,18 +243,13 @@ async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Nex
 }
 
 fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
-    let page = RescueFrame::new(rescue, visit, "", page::title(problem));
-    let heading = page::heading(problem.status);
-    let sentence = show::sentence(&problem.detail);
-    let rendered = page::render_refused(
+    let refused = RefusedPage {
+        page: RescueFrame::new(rescue, visit, "", page::title(problem)),
         problem,
-        &RefusedPage {
-            page,
-            problem,
-            heading,
-            sentence,
-        },
-    );
+        heading: page::heading(problem.status),
+        sentence: show::sentence(&problem.detail),
+    };
+    let rendered = page::render_refused(problem, &refused);
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
@@ -271,16 +265,6 @@ fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedReques
         return page::add_security_headers(page::see_other(&format!("/sign-in?next={next}")));
     }
 
-    let visit = Visit {
-        is_snapshot: true,
-        caller: request
-            .caller
-            .clone()
-            .unwrap_or_else(|| Caller::anonymous(None)),
-        theme: Theme::of(&request.headers),
-        current_url: page::local_path(&request.path_and_query).to_owned(),
-        is_htmx: false,
-        secure: false,
-    };
+    let visit = Visit::of_refused(request);
     page::add_security_headers(render_error_page(rescue, &visit, &problem))
 }

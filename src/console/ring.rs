@@ -7,7 +7,6 @@ use std::time::Duration;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::Response;
 
 use crate::form::Form;
 use crate::page::{Answer, Page, Refused, Section, Visit};
@@ -24,6 +23,8 @@ use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::cluster::ring::health::Health;
+use ringfort_proto::cluster::ring::what_if::Change;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
@@ -138,7 +139,7 @@ struct RingPageView {
 /// The details of the selected partition.
 struct SelectedPartition {
     partition: PartitionView,
-    health: &'static str,
+    health: Health,
     owners: Vec<PartitionOwner>,
 }
 
@@ -170,16 +171,16 @@ fn view(node: &Node, selection: RingSelection, may_operate: bool) -> RingPageVie
     let styles = draw::styles(&ring, &live);
     let drawing = draw::draw(&ring, &styles, &names, selected_node);
 
-    let count = |health| {
+    let count = |health: Health| {
         ring.partitions
             .iter()
             .filter(|partition| draw::worst_health(partition) == health)
             .count()
     };
     let counts = HealthCounts {
-        whole: count("whole"),
-        below: count("below"),
-        lost: count("lost"),
+        whole: count(Health::Whole),
+        below: count(Health::Below),
+        lost: count(Health::Lost),
     };
 
     let are_all_up = styles.values().all(|style| *style != MachineStyle::Down);
@@ -356,77 +357,42 @@ pub fn margins(margins: &Margins) -> String {
     }
 }
 
-fn new_page(
-    node: &Node,
-    visit: &Visit,
-    selection: RingSelection,
-    query: &Query,
-) -> Result<RingPage, Refused> {
-    let page = Page::live(node, visit, Section::Machines, "Ring");
-    let view = view(node, selection, visit.caller.may(Need::Operate));
-
-    // Only a visitor who may read data sees the names of buckets.
-    let mut buckets: Vec<String> = if visit.caller.may(Need::ReadData) {
-        node.control
-            .state()
-            .user_buckets()
-            .take(BUCKETS_OFFERED + 1)
-            .map(|(name, _)| name.clone())
-            .collect()
-    } else {
+/// Returns the buckets that the lookup offers, or none if there are too many for a list.
+fn offered_buckets(node: &Node) -> Vec<String> {
+    let state = node.control.state();
+    let buckets = state.user_buckets().take(BUCKETS_OFFERED + 1);
+    let names: Vec<String> = buckets.map(|(name, _)| name.clone()).collect();
+    if names.len() > BUCKETS_OFFERED {
         Vec::new()
-    };
-    if buckets.len() > BUCKETS_OFFERED {
-        buckets.clear();
+    } else {
+        names
     }
-
-    let lookup = KeyLookup {
-        buckets,
-        ..KeyLookup::default()
-    };
-    let what_if = WhatIf::of(node, query)?;
-    Ok(RingPage {
-        page,
-        view,
-        lookup,
-        what_if,
-        done: "",
-    })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(
-        &uri,
-        &[
-            &["p", "node", "bucket", "key", "done"][..],
-            &what_if::PARAMETERS,
-        ]
-        .concat(),
-    )?;
+    let parameters = ["p", "node", "bucket", "key", "done"];
+    let query = Query::parse(&uri, &[&parameters[..], &what_if::PARAMETERS].concat())?;
     let mut selection = RingSelection::of(&query)?;
     let done = page::done_of(&query, &DONE)?;
 
-    let lookup = locate_key(&node, &query).await?;
+    let mut lookup = locate_key(&node, &query).await?;
     if let Some(found) = &lookup.found {
         selection.partition = selection.partition.or(Some(found.partition.0));
     }
 
-    let ring_page = new_page(&node, &visit, selection, &query)?;
-    let key_url = if visit.caller.may(Need::ReadData) {
-        lookup.key_url
+    // Only a visitor who may read data sees the names of buckets, and the link to the value.
+    if visit.caller.may(Need::ReadData) {
+        lookup.buckets = offered_buckets(&node);
     } else {
-        None
-    };
-    let lookup = KeyLookup {
-        buckets: ring_page.lookup.buckets,
-        key_url,
-        ..lookup
-    };
+        lookup.key_url = None;
+    }
 
     page::render(&RingPage {
+        page: Page::live(&node, &visit, Section::Machines, "Ring"),
+        view: view(&node, selection, visit.caller.may(Need::Operate)),
         lookup,
+        what_if: WhatIf::of(&node, &query)?,
         done,
-        ..ring_page
     })
 }
 
@@ -463,18 +429,14 @@ async fn locate_key(node: &Node, query: &Query) -> Result<KeyLookup, Refused> {
     })
 }
 
-fn redirect_to_ring(done: &str) -> Response {
-    page::see_other(&format!("{RING}?done={done}"))
-}
-
 pub async fn stage(State(node): State<Node>, visit: Visit) -> Answer {
     node.ring.stage_plan(&visit.caller).await?;
-    Ok(redirect_to_ring("staged"))
+    Ok(page::see_done(RING, "staged"))
 }
 
 pub async fn clear(State(node): State<Node>, visit: Visit) -> Answer {
     node.ring.clear_plan(&visit.caller).await?;
-    Ok(redirect_to_ring("cleared"))
+    Ok(page::see_done(RING, "cleared"))
 }
 
 /// `POST /ring/commit`: commits the plan that the page showed. If the user has typed `accept loss`,
@@ -501,7 +463,7 @@ pub async fn commit(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.ring
         .commit_plan(&visit.caller, version, accept_loss)
         .await?;
-    Ok(redirect_to_ring("committed"))
+    Ok(page::see_done(RING, "committed"))
 }
 
 pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -511,10 +473,10 @@ pub async fn pause(State(node): State<Node>, visit: Visit, form: Form) -> Answer
     node.handoff
         .set_pause(&visit.caller, Some((reason, duration)))
         .await?;
-    Ok(redirect_to_ring("paused"))
+    Ok(page::see_done(RING, "paused"))
 }
 
 pub async fn resume(State(node): State<Node>, visit: Visit) -> Answer {
     node.handoff.set_pause(&visit.caller, None).await?;
-    Ok(redirect_to_ring("resumed"))
+    Ok(page::see_done(RING, "resumed"))
 }

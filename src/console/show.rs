@@ -74,6 +74,14 @@ pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
+/// Cuts a text after `chars_max` characters, and marks the cut with an ellipsis.
+pub fn shortened(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
+        None => text.to_owned(),
+    }
+}
+
 /// Capitalises an error message and ends it with a full stop. An author's name before a colon stays
 /// as it is.
 pub fn sentence(text: &str) -> String {

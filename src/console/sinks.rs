@@ -9,6 +9,7 @@ use axum::http::{StatusCode, Uri};
 
 use crate::advice;
 use crate::curves::{Charts, Curves};
+use crate::definition::Rights;
 use crate::form;
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
@@ -61,24 +62,6 @@ const DONE: &[(&str, &str)] = &[
     ("remove", "The sink is removed. Its buckets stay."),
 ];
 
-/// What a visitor may do with sinks.
-#[derive(Clone, Copy)]
-struct SinkRights {
-    operate: bool,
-    define: bool,
-    read: bool,
-}
-
-impl SinkRights {
-    fn of(caller: &Caller) -> Self {
-        Self {
-            operate: caller.may(Need::Operate),
-            define: may_define(caller),
-            read: caller.may(Need::ReadData),
-        }
-    }
-}
-
 fn non_empty(text: &str) -> Option<&str> {
     Some(text.trim()).filter(|text| !text.is_empty())
 }
@@ -91,7 +74,7 @@ fn can_send(kind: Kind) -> bool {
 }
 
 fn document(form: &Form) -> Document {
-    let text = |field| non_empty(form.text(field)).map(str::to_owned);
+    let text = |field| form.given(field).map(str::to_owned);
     let names = form
         .all("buckets")
         .flat_map(|names| names.split([',', ' ']));
@@ -119,7 +102,7 @@ struct SinksPage {
     secret: Option<String>,
     /// The rendered [`SinkList`] or [`SinkPanel`].
     content: String,
-    rights: SinkRights,
+    rights: Rights,
     /// `None` on the page that lists all sinks.
     detail: Option<SinkDetails>,
     /// The values that the form shows. It never shows the secret.
@@ -144,19 +127,19 @@ struct SinkDetails {
 #[template(path = "sinks/list.html")]
 struct SinkList {
     sinks: Vec<SinkView>,
-    rights: SinkRights,
+    rights: Rights,
 }
 
 #[derive(Template)]
 #[template(path = "sinks/one.html")]
 struct SinkPanel<'a> {
     sink: &'a SinkView,
-    rights: SinkRights,
+    rights: Rights,
     charts: Charts,
 }
 
 impl<'a> SinkPanel<'a> {
-    async fn of(node: &Node, sink: &'a SinkView, rights: SinkRights) -> Self {
+    async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
         let charts = Curves::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
         Self {
             sink,
@@ -171,8 +154,8 @@ impl SinkDetails {
     /// of the page still works while machines are down.
     async fn of(node: &Node, caller: &Caller, name: &str, query: &Query) -> Result<Self, Problem> {
         let sink = node.sinks.view(name, may_define(caller)).await?;
-        let from = query.text("from")?.unwrap_or_default();
-        let to = query.text("to")?.unwrap_or_default();
+        let from = query.text_or_empty("from")?;
+        let to = query.text_or_empty("to")?;
         let describe = |problem: Problem| advice::of_problem(&problem);
 
         let (from_ms, to_ms) = span(non_empty(from), non_empty(to), WallTime::now().as_millis())?;
@@ -217,7 +200,7 @@ impl SinksPage {
         name: Option<&str>,
         query: &Query,
     ) -> Result<Self, Problem> {
-        let rights = SinkRights::of(&visit.caller);
+        let rights = Rights::of(&visit.caller, may_define);
         let (detail, content) = if let Some(name) = name {
             let detail = Box::pin(SinkDetails::of(node, &visit.caller, name, query)).await?;
             let content = page::to_html(&SinkPanel::of(node, &detail.sink, rights).await)?;
@@ -310,7 +293,7 @@ async fn define(node: &Node, visit: Visit, name: &str, form: &Form, done: &str) 
         .await?
         .secret;
     let Some(secret) = secret else {
-        return Ok(page::see_other(&format!("{url}?done={done}")));
+        return Ok(page::see_done(&url, done));
     };
 
     let visit = Visit {
@@ -329,7 +312,7 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -
     let action = ACTION_PARAM.extract(&uri)?;
     let affected = Box::pin(apply_action(&node, &visit.caller, &name, &action, &form)).await?;
     if action == "remove" {
-        return Ok(page::see_other(&format!("{LIST}?done=remove")));
+        return Ok(page::see_done(LIST, "remove"));
     }
 
     let counts = affected.map(|Affected { events, gone }| format!("&events={events}&gone={gone}"));
@@ -367,7 +350,7 @@ async fn apply_action(
         "copy" => act(SinkAction::Copy).await,
         "remove" => {
             act(SinkAction::Remove {
-                accept_loss: non_empty(form.text("accept_loss")).is_some(),
+                accept_loss: form.given("accept_loss").is_some(),
             })
             .await
         }
@@ -383,7 +366,7 @@ async fn apply_action(
         "resend" => {
             let (from_ms, to_ms) = span(
                 Some(form.text("from")),
-                non_empty(form.text("to")),
+                form.given("to"),
                 WallTime::now().as_millis(),
             )?;
             order(

@@ -114,7 +114,7 @@ pub async fn link(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
     };
 
     node.site.link(&visit.caller, request).await?;
-    Ok(page::see_other("/site?done=link"))
+    Ok(page::see_done(PATH, "link"))
 }
 
 pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
@@ -127,14 +127,14 @@ pub async fn compare(State(node): State<Node>, visit: Visit) -> Answer {
 
 pub async fn copy(State(node): State<Node>, visit: Visit) -> Answer {
     node.site.copy(&visit.caller).await?;
-    Ok(page::see_other("/site?done=copy"))
+    Ok(page::see_done(PATH, "copy"))
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
     node.site
         .remove(&visit.caller, form.given("accept_loss").is_some())
         .await?;
-    Ok(page::see_other("/site?done=remove"))
+    Ok(page::see_done(PATH, "remove"))
 }
 
 /// Returns the icon and the label for the state of a link.

@@ -7,7 +7,7 @@ use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::definition::{Fields, Names};
+use crate::definition::{Fields, Names, Rights};
 use crate::form;
 use crate::form::Form;
 use crate::page::Refused;
@@ -21,11 +21,9 @@ use ringfort_features::task_view::TaskState;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::editable::Editable;
 use ringfort_proto::secret::Secret;
-use ringfort_proto::sources::definition::Document;
-use ringfort_runtime::caller::Caller;
+use ringfort_proto::sources::definition::{Document, Mode};
 
 const SOURCE_PARAM: Param = Param::from_pattern(ONE);
 const ACTION_PARAM: Param = Param::from_pattern(ACTION);
@@ -68,24 +66,6 @@ const DONE: &[(&str, &str)] = &[
     ("remove", "The source is removed. Its bucket stays."),
 ];
 
-/// What a visitor may do with sources.
-#[derive(Clone, Copy)]
-struct SourceRights {
-    operate: bool,
-    define: bool,
-    read: bool,
-}
-
-impl SourceRights {
-    fn of(caller: &Caller) -> Self {
-        Self {
-            operate: caller.may(Need::Operate),
-            define: may_define(caller),
-            read: caller.may(Need::ReadData),
-        }
-    }
-}
-
 fn document(form: &Form, stored: &Fields) -> Result<Document, Problem> {
     let document: Document = FIELDS.edited(form, stored)?;
 
@@ -107,7 +87,7 @@ struct SourcesPage {
     done: &'static str,
     /// The rendered [`SourceList`] or [`SourcePanel`].
     content: String,
-    rights: SourceRights,
+    rights: Rights,
     /// `None` on the page that lists all sources.
     source: Option<SourceView>,
     fields: Fields,
@@ -119,7 +99,7 @@ struct SourceList {
     sources: Vec<SourceView>,
     /// The buckets of the sources that exist already. A source creates its bucket in its first run.
     buckets: BTreeSet<String>,
-    rights: SourceRights,
+    rights: Rights,
 }
 
 #[derive(Template)]
@@ -128,7 +108,7 @@ struct SourcePanel {
     source: SourceView,
     /// Whether the source's bucket exists. The first run creates it.
     has_bucket: bool,
-    rights: SourceRights,
+    rights: Rights,
 }
 
 fn bucket_exists(node: &Node, bucket: &str) -> bool {
@@ -136,7 +116,7 @@ fn bucket_exists(node: &Node, bucket: &str) -> bool {
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let rights = SourceRights::of(&visit.caller);
+    let rights = Rights::of(&visit.caller, may_define);
     let sources = node.sources.views(1, rights.define);
     let buckets = sources
         .iter()
@@ -144,7 +124,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .filter(|name| bucket_exists(&node, name))
         .collect();
 
-    let sources_page = SourcesPage {
+    page::render(&SourcesPage {
         page: Page::live(&node, &visit, Section::Data, "Sources"),
         done: page::done(&uri, DONE)?,
         content: page::to_html(&SourceList {
@@ -155,13 +135,12 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         rights,
         source: None,
         fields: Fields::default(),
-    };
-    std::future::ready(page::render(&sources_page)).await
+    })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let rights = SourceRights::of(&visit.caller);
+    let rights = Rights::of(&visit.caller, may_define);
     let source = node.sources.view(&name, rights.define).await?;
     let panel = SourcePanel {
         has_bucket: bucket_exists(&node, &source.definition.bucket),
@@ -189,23 +168,18 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.sources
         .put(&visit.caller, name, document(&form, &Fields::default())?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
     let name = SOURCE_PARAM.extract(&uri)?;
-    let stored = FIELDS.stored(
-        &node
-            .sources
-            .view(&name, may_define(&visit.caller))
-            .await?
-            .definition,
-    );
+    let source = node.sources.view(&name, may_define(&visit.caller)).await?;
+    let stored = FIELDS.stored(&source.definition);
 
     node.sources
         .put(&visit.caller, &name, document(&form, &stored)?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
 }
 
 pub async fn act(
@@ -227,7 +201,7 @@ pub async fn act(
             node.sources
                 .act(&visit.caller, &name, TaskAction::Remove)
                 .await?;
-            return Ok(page::see_other(&format!("{LIST}?done=remove")));
+            return Ok(page::see_done(LIST, "remove"));
         }
         other => {
             node.sources
@@ -235,7 +209,7 @@ pub async fn act(
                 .await?
         }
     }
-    Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), &action))
 }
 
 /// Returns the icon and the label for the state of a source.

@@ -104,7 +104,7 @@ pub async fn send(State(node): State<Node>, visit: Visit, form: Form) -> Answer 
     node.mailer
         .send_bundle(&visit.caller, form.text("id"), None)
         .await?;
-    Ok(page::see_other("/support?done=sent"))
+    Ok(page::see_done(PATH, "sent"))
 }
 
 /// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it
@@ -113,9 +113,9 @@ pub async fn decide(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     let request = form.text("request");
     let Some(bundle) = form.given("id") else {
         node.hub.decline(&visit.caller, request).await?;
-        return Ok(page::see_other("/support?done=declined"));
+        return Ok(page::see_done(PATH, "declined"));
     };
 
     node.hub.send(&visit.caller, request, bundle).await?;
-    Ok(page::see_other("/support?done=sent"))
+    Ok(page::see_done(PATH, "sent"))
 }

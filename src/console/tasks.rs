@@ -149,7 +149,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.tasks
         .put(&visit.caller, name, &FIELDS.document(&form)?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=create")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "create"))
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -159,7 +159,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.tasks
         .put(&visit.caller, &name, &FIELDS.edited(&form, &stored)?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done=change")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), "change"))
 }
 
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -170,12 +170,12 @@ pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         node.tasks
             .act(&visit.caller, &name, TaskAction::Remove)
             .await?;
-        return Ok(page::see_other(&format!("{LIST}?done=remove")));
+        return Ok(page::see_done(LIST, "remove"));
     }
     node.tasks
         .act(&visit.caller, &name, TaskAction::named(&action)?)
         .await?;
-    Ok(page::see_other(&format!("{LIST}/{name}?done={action}")))
+    Ok(page::see_done(&format!("{LIST}/{name}"), &action))
 }
 
 /// Returns the icon and the label for the state of a task.

@@ -9,7 +9,7 @@ use crate::page::{Answer, THEME_COOKIE, Theme};
 use ringfort_http::problem::Problem;
 
 pub async fn choose(form: Form) -> Answer {
-    std::future::ready(save_choice(&form)).await
+    save_choice(&form)
 }
 
 /// Sets the cookie for the theme in `form`, and redirects to the page that the form was on.

@@ -50,7 +50,7 @@ impl FromRequestParts<Node> for Upload {
             .extensions
             .get()
             .and_then(|ReceivedUpload(upload)| upload.lock().take());
-        std::future::ready(upload.ok_or_else(|| not_an_upload().into())).await
+        upload.ok_or_else(|| not_an_upload().into())
     }
 }
 

@@ -45,8 +45,7 @@ impl LogRow {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Query::parse(&uri, &["text"])?
-        .text("text")?
-        .unwrap_or_default()
+        .text_or_empty("text")?
         .to_owned();
     let log = node.app.log(Cursor::new()).await;
 

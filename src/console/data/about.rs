@@ -128,10 +128,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.control
         .put_bucket(&visit.caller, &bucket, options)
         .await?;
-    Ok(page::see_other(&format!(
-        "{}/about?done=changed",
-        data::bucket_url(&bucket)
-    )))
+    let url = format!("{}/about", data::bucket_url(&bucket));
+    Ok(page::see_done(&url, "changed"))
 }
 
 /// `POST /data/{bucket}/remove`: removes the bucket and all its data, if the user has typed its

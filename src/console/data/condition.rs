@@ -66,14 +66,10 @@ impl Condition {
 
     fn of(query: &Query, parameters: [&'static str; 3]) -> Result<Self, Problem> {
         let [column, test, text] = parameters;
-        let column = query.text(column)?.unwrap_or_default();
+        let column = query.text_or_empty(column)?;
         let name = query.text(test)?.unwrap_or(Test::Contains.name());
-        let unknown = || {
-            Problem::bad_request(
-                "bad_parameter",
-                format!("`{test}` is not a comparison of this page"),
-            )
-        };
+        let unknown =
+            || Problem::bad_parameter(format!("`{test}` is not a comparison of this page"));
 
         Ok(Self {
             column: column.to_owned(),
@@ -81,9 +77,9 @@ impl Condition {
                 .into_iter()
                 .find(|it| it.name() == name)
                 .ok_or_else(unknown)?,
-            text: query.text(text)?.unwrap_or_default().trim().to_owned(),
+            text: query.text_or_empty(text)?.trim().to_owned(),
             path: pointer::of_field(column)
-                .map_err(|error| Problem::bad_request("bad_parameter", error.to_string()))?,
+                .map_err(|error| Problem::bad_parameter(error.to_string()))?,
             parameters,
         })
     }

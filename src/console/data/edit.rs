@@ -13,7 +13,7 @@ use crate::data::flow::Flow;
 use crate::data::preview::{PreviewMode, Verbatim};
 use crate::data::value::KeyPage;
 use crate::data::value::{Base, KeyQuery};
-use crate::data::{fields, preview, register};
+use crate::data::{fields, preview};
 use crate::form;
 use crate::form::stale;
 use crate::form::{Form, is_same_text};
@@ -26,8 +26,8 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
 use ringfort_node::Node;
+use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Content};
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
@@ -45,7 +45,7 @@ const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
 
 /// A form for one value.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Editor {
     pub action: String,
     /// The URL that the link to cancel leads to.
@@ -118,17 +118,10 @@ impl Editor {
                 data::bucket_url(bucket)
             },
             action: url,
-            key: None,
-            text: String::new(),
-            content_type: String::new(),
-            ttl: String::new(),
-            ttl_shown: String::new(),
             infers: true,
-            crlf: false,
             merges: has_siblings,
-            hint: None,
             base: Base::of(value),
-            fields: Vec::new(),
+            ..Self::default()
         };
 
         let Some((content_type, body, left_s)) = live else {
@@ -180,10 +173,7 @@ impl Editor {
             crlf: form.text("lines") == "crlf",
             merges: false,
             hint: None,
-            base: Base {
-                state: form.text("state").to_owned(),
-                context: form.text("context").to_owned(),
-            },
+            base: Base::from_form(form),
             fields: fields::from_form(form),
         }
     }
@@ -371,19 +361,19 @@ impl EditorPage {
 pub async fn show_new_key(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
-    if register::is_register(&node, &bucket).await?
-        || data::files::is_file_bucket(&node, &bucket).await?
-        || data::queue::is_queue(&node, &bucket).await?
+    let kind = node.control.find_bucket(&bucket).await?.definition.kind;
+    if matches!(kind, Kind::Register | Kind::File | Kind::Queue)
         || Flow::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&url));
     }
 
-    let form = Form::default();
     let editor = Editor {
+        action: format!("{url}/new"),
+        cancel: url,
         key: Some(String::new()),
         infers: true,
-        ..Editor::from_form(&form, format!("{url}/new"), url)
+        ..Editor::default()
     };
     page::render(&EditorPage::new(&node, &visit, &bucket, editor)?)
 }
@@ -398,16 +388,13 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let change = Editor::from_form(&form, String::new(), String::new()).action()?;
 
     // A deleted key still has a context, which the new value needs to replace the tombstone.
-    let before = node
-        .keys
-        .get(&target.bucket, &target.key, ReadOptions::default())
-        .await?;
+    let before = target.read(&node).await?;
     let base = Base {
         state: String::new(),
         context: Base::of(before.as_ref()).context,
     };
     match store(&node, &visit, &target, change, &base).await {
-        Err(error) if is_conflict(&error) => Err(form::name_is_taken(
+        Err(error) if data::is_conflict(&error) => Err(form::name_is_taken(
             "key",
             &data::shown_short(target.key.as_bytes()),
         )
@@ -420,14 +407,10 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
 /// `POST /data/{bucket}/key`: saves the editor. The key is in the URL, which can carry any bytes.
 pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let target = EditedKey::of(&parts)?;
-    let url = data::key_url(&target.bucket, "key", target.key.as_bytes());
-    let editor = Editor::from_form(&form, url.clone(), url);
+    let editor = Editor::from_form(&form, target.url(), target.url());
 
     let saved = async {
-        let value = node
-            .keys
-            .get(&target.bucket, &target.key, ReadOptions::default())
-            .await?;
+        let value = target.read(&node).await?;
         let Some(change) = editor.change(&target, value.as_ref())? else {
             return Ok("same");
         };
@@ -446,10 +429,7 @@ pub async fn save(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
 /// others.
 pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let target = EditedKey::of(&parts)?;
-    let base = Base {
-        state: form.text("state").to_owned(),
-        context: form.text("context").to_owned(),
-    };
+    let base = Base::from_form(&form);
     let Ok(number) = form.text("sibling").parse::<usize>() else {
         return Err(Problem::bad_request(
             "bad_form",
@@ -458,10 +438,7 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
         .into());
     };
 
-    let value = node
-        .keys
-        .get(&target.bucket, &target.key, ReadOptions::default())
-        .await?;
+    let value = target.read(&node).await?;
     let current = Base::of(value.as_ref());
     let chosen = value.as_ref().and_then(|value| rewrite(value, number));
     // A sibling's number is valid only for the state that the user saw.
@@ -488,16 +465,10 @@ pub async fn keep(State(node): State<Node>, visit: Visit, parts: Parts, form: Fo
 
 pub async fn delete(State(node): State<Node>, visit: Visit, parts: Parts, form: Form) -> Answer {
     let target = EditedKey::of(&parts)?;
-    let base = Base {
-        state: form.text("state").to_owned(),
-        context: form.text("context").to_owned(),
-    };
+    let base = Base::from_form(&form);
 
     match store(&node, &visit, &target, (Action::Delete, None), &base).await {
-        Ok(()) => Ok(page::see_other(&format!(
-            "{}?done=deleted",
-            data::bucket_url(&target.bucket)
-        ))),
+        Ok(()) => Ok(page::see_done(&data::bucket_url(&target.bucket), "deleted")),
         Err(error) => {
             target
                 .refuse(&node, &visit, &parts, explain(error, ""), None)
@@ -516,28 +487,17 @@ pub(super) async fn delete_unchanged(
     state: String,
 ) -> Result<(), NodeError> {
     node.control.recheck_access(&visit.caller)?;
-    let current = Base::of(
-        node.keys
-            .get(bucket, key, ReadOptions::default())
-            .await?
-            .as_ref(),
-    );
-    if current.state.is_empty() {
-        return Ok(());
-    }
-
     let target = EditedKey {
         bucket: bucket.to_owned(),
         key: key.clone(),
     };
-    store(
-        node,
-        visit,
-        &target,
-        (Action::Delete, None),
-        &Base { state, ..current },
-    )
-    .await
+    let current = Base::of(target.read(node).await?.as_ref());
+    if current.state.is_empty() {
+        return Ok(());
+    }
+
+    let base = Base { state, ..current };
+    store(node, visit, &target, (Action::Delete, None), &base).await
 }
 
 /// The key that a request changes.
@@ -554,11 +514,17 @@ impl EditedKey {
         })
     }
 
+    async fn read(&self, node: &Node) -> Result<Option<Value>, NodeError> {
+        let options = ReadOptions::default();
+        node.keys.get(&self.bucket, &self.key, options).await
+    }
+
+    fn url(&self) -> String {
+        data::key_url(&self.bucket, "key", self.key.as_bytes())
+    }
+
     fn redirect(&self, done: &str) -> Response {
-        page::see_other(&format!(
-            "{}&done={done}",
-            data::key_url(&self.bucket, "key", self.key.as_bytes())
-        ))
+        page::see_done(&self.url(), done)
     }
 
     /// Shows a refusal beside the key's present values. After a conflict, the editor builds on
@@ -571,12 +537,7 @@ impl EditedKey {
         problem: Problem,
         editor: Option<Editor>,
     ) -> Answer {
-        let value = match (
-            node.keys
-                .get(&self.bucket, &self.key, ReadOptions::default())
-                .await,
-            &editor,
-        ) {
+        let value = match (self.read(node).await, &editor) {
             (Ok(value), _) => value,
             (Err(_), None) => return Err(problem.into()),
             (Err(_), Some(editor)) => {
@@ -634,10 +595,6 @@ async fn store(
     Ok(())
 }
 
-fn is_conflict(error: &NodeError) -> bool {
-    matches!(error, NodeError::Refused(Refusal::ConditionFailed))
-}
-
 const SAVE_AGAIN: &str =
     " Your text is still in the form: if you save it now, it replaces what is there.";
 
@@ -649,7 +606,7 @@ fn conflict(advice: &str) -> Problem {
 }
 
 fn explain(error: NodeError, advice: &str) -> Problem {
-    if is_conflict(&error) {
+    if data::is_conflict(&error) {
         conflict(advice)
     } else {
         error.into()

@@ -16,7 +16,6 @@ use ringfort_http::query::Query;
 use ringfort_kv::list::Range;
 use ringfort_node::Node;
 use ringfort_proto::files::{Precondition, Version};
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::control::edits::ManualChange;
@@ -72,11 +71,6 @@ impl FileRow {
             at: time::rfc3339(version.at_ms),
         }
     }
-}
-
-/// Whether the bucket is a file bucket.
-pub async fn is_file_bucket(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::File)
 }
 
 /// `GET /data/{bucket}` of a file bucket.
@@ -189,10 +183,7 @@ pub async fn upload(
     node.control
         .audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key)
         .await;
-    Ok(page::see_other(&format!(
-        "{}?done=stored",
-        data::bucket_url(bucket)
-    )))
+    Ok(page::see_done(&data::bucket_url(bucket), "stored"))
 }
 
 pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -215,8 +206,5 @@ pub async fn delete(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.control
         .audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key)
         .await;
-    Ok(page::see_other(&format!(
-        "{}?done=deleted",
-        data::bucket_url(&bucket)
-    )))
+    Ok(page::see_done(&data::bucket_url(&bucket), "deleted"))
 }

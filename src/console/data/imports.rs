@@ -177,7 +177,7 @@ pub async fn show(
     let seconds = job.started.elapsed().as_secs().max(1);
     let rate = state.done / seconds;
 
-    let template = ImportPage {
+    page::render(&ImportPage {
         page: Page::new(
             &node,
             &visit,
@@ -190,8 +190,7 @@ pub async fn show(
         url: job.url(),
         estimate: (rate > 0).then(|| (rate, state.rows.saturating_sub(state.done) / rate)),
         state,
-    };
-    std::future::ready(page::render(&template)).await
+    })
 }
 
 /// `GET /data/{bucket}/import/{id}/errors.csv`: the rows that were not stored, for a spreadsheet.
@@ -223,5 +222,5 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> An
             HeaderValue::from_static("attachment; filename=\"import-errors.csv\""),
         ),
     ];
-    std::future::ready(Ok((headers, lines).into_response())).await
+    Ok((headers, lines).into_response())
 }

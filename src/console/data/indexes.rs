@@ -88,10 +88,8 @@ pub async fn create(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .put(&visit.caller, &bucket, &name, Definition { field, of_type })
         .await?;
     if warnings.is_empty() {
-        return Ok(page::see_other(&format!(
-            "{}/indexes?done=made",
-            data::bucket_url(&bucket)
-        )));
+        let url = format!("{}/indexes", data::bucket_url(&bucket));
+        return Ok(page::see_done(&url, "made"));
     }
 
     let warnings = warnings
@@ -110,8 +108,6 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.indexes
         .remove(&visit.caller, &bucket, form.text("name"))
         .await?;
-    Ok(page::see_other(&format!(
-        "{}/indexes?done=removed",
-        data::bucket_url(&bucket)
-    )))
+    let url = format!("{}/indexes", data::bucket_url(&bucket));
+    Ok(page::see_done(&url, "removed"))
 }

@@ -152,7 +152,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         bucket: &bucket,
         query: &query,
         prefix,
-        column: query.text("column")?.unwrap_or_default(),
+        column: query.text_or_empty("column")?,
         conditions: &conditions,
         is_by_time: query.text("order")? == Some("newest"),
         estimated_keys: size.keys,

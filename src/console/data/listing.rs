@@ -244,7 +244,7 @@ impl ListOptions<'_> {
             None
         } else {
             let path = pointer::of_field(self.column);
-            Some(path.map_err(|why| Problem::bad_request("bad_parameter", why.to_string()))?)
+            Some(path.map_err(|why| Problem::bad_parameter(why.to_string()))?)
         };
         let typed = String::from_utf8_lossy(self.prefix);
         let filter = Filter {

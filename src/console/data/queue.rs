@@ -21,14 +21,12 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::queue::JOB_BYTES_MAX;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::options::JobOptions;
 use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::control::edits::ManualChange;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::random::draw;
 
 pub const PUT: &str = "/data/{bucket}/put-job";
@@ -91,19 +89,14 @@ impl Listing {
     }
 }
 
-/// Whether the bucket is a queue.
-pub async fn is_queue(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::Queue)
-}
-
 /// `GET /data/{bucket}` of a queue.
 pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["show", "group", "find", "after", "done"])?;
-    let group = query.text("group")?.unwrap_or_default();
+    let group = query.text_or_empty("group")?;
     let after = query.text("after")?;
     let queue = node.queues.by_name(&bucket).await?;
     let counts = node.queues.view(&queue).await?;
-    let listing = match query.text("show")?.unwrap_or_default() {
+    let listing = match query.text_or_empty("show")? {
         _ if !group.is_empty() => Listing::Group,
         "waiting" => Listing::Waiting,
         "" if counts.dead == 0 => Listing::Waiting,
@@ -203,7 +196,7 @@ fn redirect_to_list(bucket: &str, form: &Form, done: &str) -> Response {
         Some(show) => format!("show={}", show::escaped(show)),
         None => format!("group={}", show::escaped(form.text("group"))),
     };
-    page::see_other(&format!("{}?{list}&done={done}", data::bucket_url(bucket)))
+    page::see_done(&format!("{}?{list}", data::bucket_url(bucket)), done)
 }
 
 pub async fn put(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {

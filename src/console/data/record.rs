@@ -7,7 +7,6 @@ use std::num::ParseIntError;
 use crate::form::stale;
 use askama::Template;
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::Uri;
 use ringfort_base::checksum;
 use ringfort_base::rng;
@@ -62,14 +61,21 @@ struct RecordPage {
 struct FieldRow {
     pointer: String,
     name: String,
-    /// `counter`, `set`, `text` or `json`.
-    kind: &'static str,
+    kind: FieldKind,
     shown: String,
     /// The value for the input, or empty if an input could not send it back unchanged.
     editable: String,
     /// The digest of the whole value, by which a save detects a concurrent change.
     digest: String,
     is_strong: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldKind {
+    Counter,
+    Set,
+    Text,
+    Json,
 }
 
 fn collect_rows(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &mut Vec<FieldRow>) {
@@ -84,12 +90,12 @@ fn collect_rows(path: &[String], json: &str, strong: &BTreeSet<String>, rows: &m
     let text = serde_json::from_str::<String>(json).ok();
     let value = text.as_deref().unwrap_or(json);
     let kind = match json.parse::<i128>() {
-        Ok(_) => "counter",
-        Err(_) if json.starts_with('[') => "set",
-        Err(_) if text.is_some() => "text",
-        Err(_) => "json",
+        Ok(_) => FieldKind::Counter,
+        Err(_) if json.starts_with('[') => FieldKind::Set,
+        Err(_) if text.is_some() => FieldKind::Text,
+        Err(_) => FieldKind::Json,
     };
-    let is_editable = ["text", "json"].contains(&kind)
+    let is_editable = matches!(kind, FieldKind::Text | FieldKind::Json)
         && value.len() <= VALUE_BYTES_MAX
         && !value.contains(char::is_control);
 
@@ -154,10 +160,7 @@ impl RecordPage {
 
         let detail = "somebody changed this field after you opened the page; nothing was saved; save again to replace \
                       their change";
-        Err(
-            Problem::new(StatusCode::PRECONDITION_FAILED, stale::CONFLICT, detail)
-                .in_field("value"),
-        )
+        Err(stale::conflict(detail).in_field("value"))
     }
 
     async fn of(node: &Node, visit: &Visit, bucket: String, key: &Key) -> Result<Self, NodeError> {
@@ -190,15 +193,11 @@ impl RecordPage {
             bytes <= ROWS_BYTES_MAX
         });
 
+        let name = data::shown_short(key.as_bytes());
         Ok(Self {
-            page: Page::new(
-                node,
-                visit,
-                Section::Data,
-                data::shown_short(key.as_bytes()),
-            ),
+            page: Page::new(node, visit, Section::Data, &name),
             bucket_url: data::bucket_url(&bucket),
-            key: data::shown_short(key.as_bytes()),
+            key: name,
             key_url: data::key_url(&bucket, "key", key.as_bytes()),
             url,
             bucket,
@@ -216,11 +215,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
         || Flow::of(&node, &bucket).mirror.is_some()
     {
-        return Ok(page::see_other(&data::key_url(
-            &bucket,
-            "key",
-            key.as_bytes(),
-        )));
+        let url = data::key_url(&bucket, "key", key.as_bytes());
+        return Ok(page::see_other(&url));
     }
 
     let mut record = RecordPage::of(&node, &visit, bucket, &key).await?;
@@ -292,12 +288,10 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         });
     }
 
+    let url = data::key_url(&bucket, "fields", key.as_bytes());
     // The input of a long or multi-line value is empty, so writing it back would erase the value.
     if form.all("shown").any(|shown| shown == form.text("value")) {
-        return Ok(page::see_other(&format!(
-            "{}&done=same",
-            data::key_url(&bucket, "fields", key.as_bytes())
-        )));
+        return Ok(page::see_done(&url, "same"));
     }
 
     let once = ["visit", "field", "do", "value"]
@@ -324,8 +318,5 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     node.control
         .audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key)
         .await;
-    Ok(page::see_other(&format!(
-        "{}&done=saved",
-        data::key_url(&bucket, "fields", key.as_bytes())
-    )))
+    Ok(page::see_done(&url, "saved"))
 }

@@ -111,7 +111,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
     let query = Query::parse(uri, &["prefix", "by", "after", "refused", "done"])?;
     let [prefix, after] =
         ["prefix", "after"].map(|name| query.bytes(name).unwrap_or_default().to_vec());
-    let by = query.text("by")?.unwrap_or_default().trim().to_owned();
+    let by = query.text_or_empty("by")?.trim().to_owned();
 
     let url = data::bucket_url(&bucket);
     let list_url = format!(
@@ -138,7 +138,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
         next
     };
 
-    let refused_after = query.text("refused")?.unwrap_or_default();
+    let refused_after = query.text_or_empty("refused")?;
     let (refused, more) = node
         .registers
         .refused(&bucket, None, refused_after, REFUSED_LISTED)
@@ -193,7 +193,7 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
 pub async fn show_id(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["k", "after", "done"])?;
     let id = data::key_of(&query)?;
-    let after = query.text("after")?.unwrap_or_default();
+    let after = query.text_or_empty("after")?;
     let registers = &node.registers;
     let (view, present) = registers.lookup(&bucket, &id).await?;
     let (listed, next) = registers
@@ -265,8 +265,6 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, uri: Uri, for
     let conflict = "the id has changed since you opened its page, so nothing was restored; free the id to stop its \
                     holder, and compare again";
     done.map_err(|error| data::explain_conflict(error, conflict))?;
-    Ok(page::see_other(&format!(
-        "{}&done={action}",
-        data::key_url(&bucket, "key", id.as_bytes())
-    )))
+    let url = data::key_url(&bucket, "key", id.as_bytes());
+    Ok(page::see_done(&url, &action))
 }

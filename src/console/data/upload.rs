@@ -45,7 +45,7 @@ struct NewImportPage {
 
 pub async fn show_form(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::new(&node, &visit, Section::Data, "Import a file");
-    std::future::ready(page::render(&NewImportPage { page })).await
+    page::render(&NewImportPage { page })
 }
 
 /// `POST /data/new/import`: imports into the bucket that the form names, and creates it if it is

@@ -5,7 +5,7 @@ use askama::Template;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::error::NodeError;
 
@@ -14,6 +14,7 @@ use crate::data::flow::Flow;
 use crate::data::preview::{Preview, PreviewMode};
 use crate::data::snippets::Snippets;
 use crate::data::{preview, register, snippets};
+use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, ring};
 use ringfort_base::id::NodeId;
@@ -101,11 +102,16 @@ impl Base {
         }
     }
 
-    fn context_short(&self) -> String {
-        match self.context.char_indices().nth(CONTEXT_CHARS_MAX) {
-            Some((end, _)) => format!("{}…", self.context.get(..end).unwrap_or_default()),
-            None => self.context.clone(),
+    /// Returns the version that a form was shown with.
+    pub fn from_form(form: &Form) -> Self {
+        Self {
+            state: form.text("state").to_owned(),
+            context: form.text("context").to_owned(),
         }
+    }
+
+    fn context_short(&self) -> String {
+        crate::show::shortened(&self.context, CONTEXT_CHARS_MAX)
     }
 }
 
@@ -180,9 +186,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
         origin: host::origin(&node, &parts),
         bucket: &bucket,
         key: &key,
-        view: PreviewMode::parse(query.text("view")?.unwrap_or_default()),
+        view: PreviewMode::parse(query.text_or_empty("view")?),
         from: query.number("from")?.unwrap_or(0),
-        notice: success_notice(query.text("done")?.unwrap_or_default()),
+        notice: success_notice(query.text_or_empty("done")?),
         editor,
     };
     page::render(&KeyPage::new(&node, key_query, value.as_ref())?)
@@ -404,7 +410,7 @@ pub async fn raw(State(node): State<Node>, uri: Uri) -> Answer {
 
     let mut response = Response::new(Body::from(body.0.clone()));
     set_safe_headers(response.headers_mut(), picture, &key);
-    std::future::ready(Ok(response.into_response())).await
+    Ok(response)
 }
 
 /// Sets the headers that keep a browser from executing a value, whatever its bytes are.

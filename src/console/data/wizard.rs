@@ -20,22 +20,28 @@ use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
 use ringfort_proto::kv::key;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-/// The user's answers, as typed.
+/// The user's answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Answers {
     name: String,
-    /// Whether data may be lost: `yes`, `no` or `never`.
-    loss: String,
-    /// Whether a read may be stale: `yes` or `no`.
-    stale: String,
-    /// Who else writes the same key: `nobody`, `others`, or the kind `map`, `strong`, `register`,
-    /// `file` or `queue`.
-    writers: String,
+    loss: Loss,
+    /// Whether a read may be stale.
+    allows_stale: bool,
+    /// The kind, which follows from who else writes the same key.
+    kind: Kind,
     /// The strong fields of a map, separated by commas.
     strong: String,
     /// The time to live, or empty if values never expire.
     ttl: String,
     partition_by: PartitionBy,
+}
+
+/// Whether confirmed data may be lost when machines fail.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Acceptable,
+    NotWithOneFailure,
+    NotWithTwoFailures,
 }
 
 /// The bucket that the answers lead to.
@@ -56,15 +62,23 @@ struct WizardPage {
 
 impl Answers {
     fn of(form: &Form) -> Self {
-        let text_or = |name: &str, default: &str| match form.text(name) {
-            "" => default.to_owned(),
-            given => given.to_owned(),
-        };
         Self {
             name: form.text("name").trim().to_owned(),
-            loss: text_or("loss", "no"),
-            stale: text_or("stale", "no"),
-            writers: text_or("writers", "nobody"),
+            loss: match form.text("loss") {
+                "yes" => Loss::Acceptable,
+                "never" => Loss::NotWithTwoFailures,
+                _ => Loss::NotWithOneFailure,
+            },
+            allows_stale: form.text("stale") == "yes",
+            kind: match form.text("writers") {
+                "" | "nobody" => Kind::Lww,
+                "strong" => Kind::Strong,
+                "register" => Kind::Register,
+                "map" => Kind::Map,
+                "file" => Kind::File,
+                "queue" => Kind::Queue,
+                _ => Kind::Siblings,
+            },
             strong: form.text("strong").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
             partition_by: if form.text("partition_by") == "prefix" {
@@ -72,18 +86,6 @@ impl Answers {
             } else {
                 PartitionBy::Key
             },
-        }
-    }
-
-    fn kind(&self) -> Kind {
-        match self.writers.as_str() {
-            "nobody" => Kind::Lww,
-            "strong" => Kind::Strong,
-            "register" => Kind::Register,
-            "map" => Kind::Map,
-            "file" => Kind::File,
-            "queue" => Kind::Queue,
-            _ => Kind::Siblings,
         }
     }
 
@@ -98,18 +100,20 @@ impl Answers {
     /// Derives the definition: N and W from the acceptable loss, R from whether a read may be
     /// stale, and the kind from who else writes.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
-        let (n, w) = match self.loss.as_str() {
-            "yes" => (3, 1),
-            "never" => (5, 3),
-            _ => (3, 2),
+        let (n, w) = match self.loss {
+            Loss::Acceptable => (3, 1),
+            Loss::NotWithOneFailure => (3, 2),
+            Loss::NotWithTwoFailures => (5, 3),
         };
 
-        let kind = self.kind();
+        let kind = self.kind;
         let majority = n / 2 + 1;
-        let (r, w) = match self.stale.as_str() {
-            _ if kind.is_strong() => (majority, majority),
-            "yes" => (1, w),
-            _ => (n - w + 1, w),
+        let (r, w) = if kind.is_strong() {
+            (majority, majority)
+        } else if self.allows_stale {
+            (1, w)
+        } else {
+            (n - w + 1, w)
         };
         Definition {
             kind,
@@ -134,12 +138,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     };
 
     let page = Page::new(&node, &visit, Section::Data, "New bucket");
-    std::future::ready(page::render(&WizardPage {
+    page::render(&WizardPage {
         page,
         answers,
         outcome,
-    }))
-    .await
+    })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -167,10 +170,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, form: Form) -> Answe
     node.control
         .put_bucket(&visit.caller, &answers.name, options)
         .await?;
-    Ok(page::see_other(&format!(
-        "{}?done=made",
-        data::bucket_url(&answers.name)
-    )))
+    Ok(page::see_done(&data::bucket_url(&answers.name), "made"))
 }
 
 /// Validates the answers, and returns the bucket that they lead to.
@@ -181,13 +181,13 @@ fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
     }
 
     let ttl_ms = data::ttl_ms(&answers.ttl)?;
-    if ttl_ms.is_some() && answers.kind() == Kind::Queue {
+    if ttl_ms.is_some() && answers.kind == Kind::Queue {
         return Err(form::invalid(
             "ttl",
             "each job has its own time to live; leave this empty",
         ));
     }
-    if ttl_ms.is_some() && answers.kind().is_strong() {
+    if ttl_ms.is_some() && answers.kind.is_strong() {
         return Err(form::invalid(
             "ttl",
             "a strong bucket or a register cannot delete values by time; leave this empty",
@@ -199,7 +199,7 @@ fn validate(node: &Node, answers: &Answers) -> Result<BucketProposal, Problem> {
     {
         return Err(form::invalid("strong", why));
     }
-    if let Some(why) = answers.partition_by.why_not(answers.kind()) {
+    if let Some(why) = answers.partition_by.why_not(answers.kind) {
         return Err(form::invalid("partition_by", why));
     }
     Ok(propose(answers, ttl_ms))

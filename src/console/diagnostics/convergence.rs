@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::extract::State;
 
-use crate::members::Light;
+use crate::members::{Light, Tone};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
@@ -66,16 +66,17 @@ pub fn light(row: &NodeConvergence) -> Light {
         .differs_in
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
-    let (kind, icon, word) = match row.verdict {
-        Verdict::Same if row.scrub_failed => ("warn", "warn", "damage found"),
-        Verdict::Same if row.uncompared_s.is_some() => ("warn", "clock", "not compared"),
-        Verdict::Same => ("ok", "ok", "equal"),
-        Verdict::Behind => ("warn", "clock", "behind"),
-        Verdict::Differs if is_split => ("bad", "bad", "differs"),
-        Verdict::Differs => ("warn", "warn", "differs"),
-        Verdict::Silent => ("bad", "bad", "no answer"),
-    };
-    Light { kind, icon, word }
+    match row.verdict {
+        Verdict::Same if row.scrub_failed => Light::new(Tone::Warn, "warn", "damage found"),
+        Verdict::Same if row.uncompared_s.is_some() => {
+            Light::new(Tone::Warn, "clock", "not compared")
+        }
+        Verdict::Same => Light::new(Tone::Ok, "ok", "equal"),
+        Verdict::Behind => Light::new(Tone::Warn, "clock", "behind"),
+        Verdict::Differs if is_split => Light::new(Tone::Bad, "bad", "differs"),
+        Verdict::Differs => Light::new(Tone::Warn, "warn", "differs"),
+        Verdict::Silent => Light::new(Tone::Bad, "bad", "no answer"),
+    }
 }
 
 /// Returns the explanation that follows the label of [`light`].
@@ -348,9 +349,8 @@ fn describe_data_difference(nodes: &[NodeConvergence]) -> Option<String> {
 
 pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
     let page = Page::live(&node, &visit, Section::Machines, "Copies");
-    std::future::ready(page::render(&ConvergencePage {
+    page::render(&ConvergencePage {
         page,
         view: view(&node),
-    }))
-    .await
+    })
 }

@@ -12,7 +12,7 @@ use ringfort_http::query::bad_parameter;
 use ringfort_proto::alarm_code::Code;
 
 use crate::alarms::AlarmView;
-use crate::page::{Answer, Page, Refused, Section, Visit};
+use crate::page::{Answer, Page, Section, Visit};
 use crate::show::Prose;
 use crate::{alarms, page, show};
 use ringfort_base::id::NodeId;
@@ -65,11 +65,7 @@ pub struct TimelineFilterForm {
 impl TimelineFilterForm {
     /// Parses and validates the filters in the URL's query.
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| {
-            query
-                .text(name)
-                .map(|text| text.unwrap_or_default().to_owned())
-        };
+        let text = |name| query.text_or_empty(name).map(str::to_owned);
         let since = text("since")?;
         let kind = text("kind")?;
         let until = text("until")?;
@@ -181,12 +177,8 @@ struct TimelineView {
 }
 
 impl TimelineView {
-    /// Returns a machine's name, or its id if the name is unknown.
     fn name(&self, node: &NodeId) -> String {
-        self.names
-            .get(node)
-            .cloned()
-            .unwrap_or_else(|| format!("machine {node}"))
+        alarms::name_of(&self.names, *node)
     }
 }
 
@@ -310,11 +302,8 @@ pub fn anchor(id: &str) -> String {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let form = TimelineFilterForm::of(&Query::parse(
-        &uri,
-        &["since", "until", "node", "kind", "text"],
-    )?)
-    .map_err(Refused)?;
+    let query = Query::parse(&uri, &["since", "until", "node", "kind", "text"])?;
+    let form = TimelineFilterForm::of(&query)?;
 
     let mut page = Page::live(&node, &visit, Section::Diagnostics, "Timeline");
     // A search may read all that is kept, which is too much for every update.
@@ -330,16 +319,10 @@ async fn view(node: &Node, form: TimelineFilterForm) -> TimelineView {
     let mut timeline = node.timeline.view(&form.filter()).await;
     timeline.entries.reverse();
 
-    let name = |id: &NodeId| {
-        names
-            .get(id)
-            .cloned()
-            .unwrap_or_else(|| format!("machine {id}"))
-    };
     let unanswered = timeline
         .unanswered
         .iter()
-        .map(|(id, why)| (name(id), why.clone()))
+        .map(|(id, why)| (alarms::name_of(&names, *id), why.clone()))
         .collect();
 
     let active_alarms = alarms::of_all(&node.alarms.of_all().await.alarms, &names);

@@ -88,7 +88,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node
         .fleets
-        .device(&name, query.text("id")?.unwrap_or_default())
+        .device(&name, query.text_or_empty("id")?)
         .await?;
 
     // Show the parts that the device writes before those that it only reads.

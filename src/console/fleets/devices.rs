@@ -143,11 +143,7 @@ impl Sighting {
 
 impl PresenceFilter {
     pub fn of(query: &Query) -> Result<Self, Problem> {
-        let text = |name| {
-            query
-                .text(name)
-                .map(|text| text.unwrap_or_default().to_owned())
-        };
+        let text = |name| query.text_or_empty(name).map(str::to_owned);
         Ok(Self {
             prefix: text("prefix")?,
             only: text("only")?,

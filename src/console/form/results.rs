@@ -15,15 +15,8 @@ const PARAMETER: &str = "result=";
 /// Stores the result page, and redirects to the visit's URL with the id of the result added.
 pub fn redirect_to(node: &Node, visit: &Visit, html: String) -> Answer {
     let id = node.form_results.store(&visit.caller.name, html)?;
-    let separator = if visit.current_url.contains('?') {
-        '&'
-    } else {
-        '?'
-    };
-    Ok(page::see_other(&format!(
-        "{}{separator}{PARAMETER}{id}",
-        visit.current_url
-    )))
+    let parameter = format!("{PARAMETER}{id}");
+    Ok(page::see_with_parameter(&visit.current_url, &parameter))
 }
 
 /// Splits a URL into the page's own URL and the id of a result. Returns `None` if it has no such

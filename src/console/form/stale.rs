@@ -5,6 +5,7 @@
 //! changed. The control group refuses a change that arrives after this check: see
 //! `Caller::based_on`.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use askama::filters::Safe;
@@ -87,19 +88,24 @@ pub fn check(document: &Document<'_>, form: &PageForm, submitted: &Form) -> Resu
         );
     }
 
-    Err(Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail).in_field(name))
+    Err(conflict(detail).in_field(name))
+}
+
+/// Builds the error for a form that conflicts with somebody else's newer change.
+pub fn conflict(detail: impl Into<Cow<'static, str>>) -> Problem {
+    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
 }
 
 /// Builds the error for a submitted form that is no longer on its page.
 pub fn form_is_gone() -> Problem {
     let detail = "somebody changed this after you opened the form, and it cannot be edited any more; nothing was saved";
-    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
+    conflict(detail)
 }
 
 /// The refusal of a form that has lost against other changes at every attempt.
 pub fn keeps_changing() -> Problem {
     let detail = "somebody else keeps changing this; nothing was saved; save again";
-    Problem::new(StatusCode::PRECONDITION_FAILED, CONFLICT, detail)
+    conflict(detail)
 }
 
 /// The refusal of a form that takes several commands, after the first has taken effect.

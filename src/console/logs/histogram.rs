@@ -7,7 +7,8 @@ use ringfort_base::{time, units};
 use ringfort_diagnostics::log_search::LineView;
 use ringfort_proto::diagnostics::search::Level;
 
-use super::{FilterForm, LOGS};
+use super::LOGS;
+use crate::filter_form::FilterForm;
 
 /// The number of bars at which the period of a bar grows. More bars would be too narrow on a phone.
 const BARS_MAX: u64 = 60;

@@ -332,12 +332,8 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         .iter()
         .filter(|(_, member)| member.state == MemberState::Removed);
     if let Some((id, member)) = departed.find(|(known, _)| known.to_string() == id) {
-        let page = Page::new(
-            &node,
-            &visit,
-            Section::Machines,
-            format!("Machine {}", member.name),
-        );
+        let title = format!("Machine {}", member.name);
+        let page = Page::new(&node, &visit, Section::Machines, title);
         return page::render(&DepartedPage { page, id: *id });
     }
 
@@ -355,7 +351,7 @@ fn member_of(node: &Node, uri: &Uri) -> Result<MemberView, Problem> {
 }
 
 fn redirect_to_member(member: &MemberView, done: &str) -> Response {
-    page::see_other(&format!("/members/{}?done={done}", member.id))
+    page::see_done(&format!("/members/{}", member.id), done)
 }
 
 pub async fn drain(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -421,7 +417,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
         .await;
 
     match result {
-        Ok(_) => Ok(page::see_other("/members?done=removed")),
+        Ok(_) => Ok(page::see_done(members::LIST, "removed")),
         // Only this refusal offers the box that accepts the loss.
         Err(error @ NodeError::Control(Refused::WouldLose { .. })) => page::refuse_on(
             Problem::from(error).in_field("loss"),

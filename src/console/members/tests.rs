@@ -89,13 +89,8 @@ fn rows(count: u64) -> Vec<MemberRow> {
 }
 
 fn filter_of(address: &str) -> MemberFilter {
-    MemberFilter::of(
-        &Query::parse(&address.parse().unwrap(), &["show", "find", "after"])
-            .ok()
-            .unwrap(),
-    )
-    .ok()
-    .unwrap()
+    let query = Query::parse(&address.parse().unwrap(), &["show", "find", "after"]);
+    MemberFilter::of(&query.unwrap()).unwrap()
 }
 
 fn page(rows: Vec<MemberRow>, filter: MemberFilter) -> String {
@@ -256,7 +251,7 @@ fn the_age_of_another_machines_state_is_not_shown_as_its_uptime() {
 fn the_uptime_is_not_shown_as_the_age_of_a_drain() {
     let mut rows = rows(3);
     for row in &mut rows {
-        row.state.word = "draining";
+        row.state = super::serving(&member(100));
     }
 
     let html = page(rows, filter_of("/members"));

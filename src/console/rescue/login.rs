@@ -29,13 +29,12 @@ pub async fn sign_in_form(State(rescue): State<Rescue>, visit: Visit, uri: Uri) 
     let next = page::local_path(query.text("next")?.unwrap_or("/")).to_owned();
 
     let page = RescueFrame::new(&rescue, &visit, "", "Sign in");
-    std::future::ready(page::render(&SignInPage {
+    page::render(&SignInPage {
         page,
         name: String::new(),
         next,
         failure: String::new(),
-    }))
-    .await
+    })
 }
 
 pub async fn sign_in(State(rescue): State<Rescue>, visit: Visit, request: Request) -> Answer {
@@ -77,7 +76,7 @@ pub async fn sign_out(State(rescue): State<Rescue>, visit: Visit) -> Answer {
         header::SET_COOKIE,
         cookie::clear_rescue(visit.secure, rescue.cluster()),
     );
-    std::future::ready(Ok(response)).await
+    Ok(response)
 }
 
 pub async fn choose_theme(request: Request) -> Answer {

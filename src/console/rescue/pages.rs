@@ -7,7 +7,8 @@ use axum::http::{Uri, header};
 use axum::response::IntoResponse;
 
 use crate::crashes::CrashListView;
-use crate::logs::{FilterForm, LOGS, LogRow};
+use crate::filter_form::FilterForm;
+use crate::logs::{LOGS, LogRow};
 use crate::page::{Answer, Visit};
 use crate::rescue::{DISK, OVERVIEW, RescueFrame};
 use crate::{crashes, logs, page};
@@ -124,7 +125,7 @@ struct LogsPage {
 
 pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &logs::parameter_names())?;
-    let given = FilterForm::from_query(&query)?;
+    let given = FilterForm::of(&query, &logs::FILTERS)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
 
     let empty = LogPage {
@@ -204,5 +205,5 @@ pub async fn disk(State(rescue): State<Rescue>, visit: Visit) -> Answer {
 
 pub async fn examine(State(rescue): State<Rescue>) -> Answer {
     rescue.start_examination();
-    std::future::ready(Ok(page::see_other(DISK))).await
+    Ok(page::see_other(DISK))
 }

@@ -13,6 +13,7 @@ use crate::show;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_cluster::ring::{PartitionView, RingView};
+use ringfort_proto::cluster::ring::health::Health;
 
 /// The radius of each owner's band, the outermost first.
 const BANDS: [&str; 3] = ["88", "76", "64"];
@@ -161,20 +162,24 @@ fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
     };
 
     let moves = mark("moves", |partition| {
-        worst_health(partition) == "whole" && partition.next.is_some()
+        worst_health(partition) == Health::Whole && partition.next.is_some()
     });
-    let below = mark("below", |partition| worst_health(partition) == "below");
-    let lost = mark("lost", |partition| worst_health(partition) == "lost");
+    let below = mark("below", |partition| {
+        worst_health(partition) == Health::Below
+    });
+    let lost = mark("lost", |partition| worst_health(partition) == Health::Lost);
     [moves, below, lost].into_iter().flatten().collect()
 }
 
-/// Returns the worst health of a partition over all buckets: `lost`, `below` or `whole`.
-pub fn worst_health(partition: &PartitionView) -> &'static str {
-    let healths = [partition.strict.as_deref(), partition.weak.as_deref()];
-    ["lost", "below"]
-        .into_iter()
-        .find(|health| healths.contains(&Some(*health)))
-        .unwrap_or("whole")
+/// Returns the worst health of a partition over all buckets.
+pub fn worst_health(partition: &PartitionView) -> Health {
+    // The view is a document of the API, and names each health.
+    let parse = |name: Option<&str>| match name {
+        Some("lost") => Health::Lost,
+        Some("below") => Health::Below,
+        Some(_) | None => Health::Whole,
+    };
+    parse(partition.strict.as_deref()).max(parse(partition.weak.as_deref()))
 }
 
 fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {
@@ -190,10 +195,10 @@ fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Ve
         let mut title = format!("{}: {}", partition.id.0, owners.join(", "));
 
         let suffix = match worst_health(partition) {
-            "lost" => "; not available",
-            "below" => "; a copy is missing",
-            _ if partition.next.is_some() => "; being copied",
-            _ => "",
+            Health::Lost => "; not available",
+            Health::Below => "; a copy is missing",
+            Health::Whole if partition.next.is_some() => "; being copied",
+            Health::Whole => "",
         };
         title.push_str(suffix);
         Wedge {

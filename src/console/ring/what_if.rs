@@ -17,8 +17,7 @@ pub const PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];
 
 /// The fields of the panel's form, and the result of the simulation.
 pub struct WhatIf {
-    /// The kind of change: `added`, `lost` or `share`.
-    pub change_kind: String,
+    pub change: Change,
     pub machine: NodeId,
     pub zone: String,
     pub share: u32,
@@ -32,7 +31,7 @@ pub struct WhatIf {
 impl WhatIf {
     /// Parses the scenario from a URL's query, and simulates it.
     pub fn of(node: &Node, query: &Query) -> Result<Self, Problem> {
-        let change_kind = query.text("if")?.unwrap_or("lost").to_owned();
+        let change_kind = query.text("if")?.unwrap_or("lost");
         let zone = query.text("zone")?.unwrap_or("default").to_owned();
         if zone.len() > NAME_BYTES_MAX {
             return Err(bad_parameter(
@@ -49,7 +48,7 @@ impl WhatIf {
         let machines = node.ring.owners_with_shares();
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
         let machine = query.number("machine")?.map_or(first, NodeId);
-        let change = match change_kind.as_str() {
+        let change = match change_kind {
             "added" => Change::Join(Candidate {
                 zone: zone.clone(),
                 weight: share,
@@ -66,7 +65,7 @@ impl WhatIf {
             None
         };
         Ok(Self {
-            change_kind,
+            change,
             machine,
             zone,
             share,

@@ -57,8 +57,7 @@ pub fn path(chain: Chain) -> &'static str {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["chain", "before"])?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain
-        .ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
+    let chain = chain.ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?;
     let before = query.number::<u64>("before")?;
 
     let end = before
@@ -85,7 +84,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let page = Page::new(&node, &visit, Section::Settings, "Audit");
     let is_first_page = before.is_none();
     let head_hash = found.head.hash;
-    let audit = AuditPage {
+    page::render(&AuditPage {
         page,
         chain,
         entries,
@@ -94,6 +93,5 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         is_first_page,
         kept_from,
         head_hash,
-    };
-    std::future::ready(page::render(&audit)).await
+    })
 }

@@ -16,7 +16,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::trust::Step;
-use ringfort_runtime::certificate::CertificateView;
+use ringfort_runtime::certificate::{CertificateView, FILE, UPLOADED};
 
 pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";
@@ -37,6 +37,8 @@ const DONE: [(&str, &str); 2] = [
 struct CertificatesPage {
     page: Page,
     authority: AuthorityStatus,
+    /// The last step of a replacement of the authority.
+    step: Option<Step>,
     certificate: Option<CertificateDetails>,
     done: &'static str,
 }
@@ -56,13 +58,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         view,
     };
 
-    let certificates = CertificatesPage {
+    let authority = node.trust.status();
+    page::render(&CertificatesPage {
         page: Page::live(&node, &visit, Section::Settings, "Certificates"),
-        authority: node.trust.status(),
+        step: authority.step.as_deref().and_then(Step::parse),
+        authority,
         certificate: node.configuration.now().certificate.clone().map(details),
         done: page::done(&uri, &DONE)?,
-    };
-    std::future::ready(page::render(&certificates)).await
+    })
 }
 
 pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: Upload) -> Answer {
@@ -85,12 +88,12 @@ pub async fn upload(State(node): State<Node>, visit: Visit, form: Form, upload: 
             form.text("key").trim().as_bytes(),
         )
         .await?;
-    Ok(page::see_other(&format!("{PATH}?done=uploaded")))
+    Ok(page::see_done(PATH, "uploaded"))
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
     node.uploads.remove(&visit.caller).await?;
-    Ok(page::see_other(&format!("{PATH}?done=removed")))
+    Ok(page::see_done(PATH, "removed"))
 }
 
 pub async fn replace(State(node): State<Node>, visit: Visit, form: Form) -> Answer {

@@ -41,5 +41,5 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
         .invites()
         .remove(&visit.caller, &INVITE_PARAM.extract(&uri)?)
         .await?;
-    Ok(page::see_other("/settings/invites?done=removed"))
+    Ok(page::see_done("/settings/invites", "removed"))
 }

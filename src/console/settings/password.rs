@@ -56,11 +56,10 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let changed =
         "Your password is changed. You stay signed in here; your other browsers are signed out.";
     let done = page::done(&uri, &[("changed", changed)])?;
-    std::future::ready(page::render(&PasswordPage {
+    page::render(&PasswordPage {
         done,
         ..PasswordPage::new(&node, &visit)
-    }))
-    .await
+    })
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, form: Form) -> Answer {

@@ -25,7 +25,7 @@ struct ConfigurationPage {
 }
 
 pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let configuration = ConfigurationPage {
+    page::render(&ConfigurationPage {
         page: Page::new(&node, &visit, Section::Settings, "Configuration"),
         settings: node.configuration.now(),
         may_reload: visit.caller.may(Need::Admin),
@@ -36,11 +36,10 @@ pub async fn configuration(State(node): State<Node>, visit: Visit, uri: Uri) -> 
                 "The file is reloaded. Changes that need a restart are marked.",
             )],
         )?,
-    };
-    std::future::ready(page::render(&configuration)).await
+    })
 }
 
 pub async fn reload(State(node): State<Node>, visit: Visit) -> Answer {
     node.reloads.reload(&visit.caller).await?;
-    Ok(page::see_other("/settings/configuration?done=read"))
+    Ok(page::see_done("/settings/configuration", "read"))
 }

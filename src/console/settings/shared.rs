@@ -158,10 +158,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)
-        .ok_or(NodeError::NotFound {
-            what: "group of settings",
-            name,
-        })?;
+        .ok_or_else(|| NodeError::not_found("group of settings", &name))?;
 
     let saved = save(&node, &visit, group.name, &form).await;
     saved.map_err(|problem| Problem {
@@ -170,7 +167,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, form: Form
     })?;
 
     if form.text("do") != "test" {
-        return Ok(page::see_other(&format!("{}?done=saved", group.path)));
+        return Ok(page::see_done(group.path, "saved"));
     }
 
     let trials = Box::pin(node.trials.test_on_all_machines(&visit.caller, group.name)).await?;

@@ -187,10 +187,9 @@ pub async fn show(State(node): State<Node>, visit: Visit) -> Answer {
         .iter()
         .filter(|card| visit.caller.may(card.need))
         .collect();
-    std::future::ready(page::render(&SummaryPage {
+    page::render(&SummaryPage {
         page,
         cards,
         settings: node.configuration.now(),
-    }))
-    .await
+    })
 }

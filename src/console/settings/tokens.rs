@@ -87,11 +87,10 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
             "The token is removed; it opens nothing any more.",
         )],
     )?;
-    std::future::ready(page::render(&TokensPage {
+    page::render(&TokensPage {
         done,
         ..new_page(&node, &visit)
-    }))
-    .await
+    })
 }
 
 /// `POST /settings/tokens`: creates a token, and shows its secret once.
@@ -184,25 +183,15 @@ fn find_token(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
         .tokens()
         .into_iter()
         .find(|token| token.id.to_string() == id);
-    found.ok_or_else(|| {
-        NodeError::NotFound {
-            what: "token",
-            name: id,
-        }
-        .into()
-    })
+    found.ok_or_else(|| NodeError::not_found("token", id).into())
 }
 
 /// `GET /settings/tokens/{id}`: shows a token, with the button that confirms its removal.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let token = find_token(&node, &uri)?;
-    let page = Page::new(
-        &node,
-        &visit,
-        Section::Settings,
-        format!("Token {}", token.name),
-    );
-    std::future::ready(page::render(&TokenPage { page, token })).await
+    let title = format!("Token {}", token.name);
+    let page = Page::new(&node, &visit, Section::Settings, title);
+    page::render(&TokenPage { page, token })
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
@@ -210,5 +199,5 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer 
     node.access
         .remove_token(&visit.caller, &token.id.to_string())
         .await?;
-    Ok(page::see_other("/settings/tokens?done=removed"))
+    Ok(page::see_done("/settings/tokens", "removed"))
 }

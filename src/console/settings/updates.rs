@@ -87,12 +87,8 @@ pub async fn order(State(node): State<Node>, visit: Visit, form: Form) -> Answer
         return Ok(page::see_other(url));
     }
 
-    let unknown_order = || {
-        Problem::bad_request(
-            "bad_parameter",
-            "`order` is not a word of this page; nothing was changed",
-        )
-    };
+    let unknown_order =
+        || Problem::bad_parameter("`order` is not a word of this page; nothing was changed");
     node.hub
         .order_update(&visit.caller, Order::named(name).ok_or_else(unknown_order)?)
         .await?;
@@ -116,6 +112,10 @@ fn describe_progress(machine: &MachineView) -> (&'static str, &'static str) {
             ("clock", "Does not have the release yet")
         }
     }
+}
+
+fn has_result(machine: &MachineView) -> bool {
+    matches!(machine.state, MachineState::Updated | MachineState::Failed)
 }
 
 /// Rounds seconds up to whole minutes, and to at least one.

@@ -65,12 +65,11 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         &[("removed", "The user is removed and signed out everywhere.")],
     )?;
     let page = Page::new(&node, &visit, Section::Settings, "Users");
-    std::future::ready(page::render(&UsersPage {
+    page::render(&UsersPage {
         page,
         users: node.access.users(),
         done,
-    }))
-    .await
+    })
 }
 
 pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
@@ -98,10 +97,7 @@ pub async fn add(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
 }
 
 fn redirect_to_user(name: &str, done: &str) -> Response {
-    page::see_other(&format!(
-        "/settings/users/{}?done={done}",
-        show::escaped(name)
-    ))
+    page::see_done(&format!("/settings/users/{}", show::escaped(name)), done)
 }
 
 fn find_user(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
@@ -131,19 +127,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     )?;
 
     let user = find_user(&node, &uri)?;
-    let page = Page::new(
-        &node,
-        &visit,
-        Section::Settings,
-        format!("User {}", user.name),
-    );
-    std::future::ready(page::render(&UserPage {
+    let title = format!("User {}", user.name);
+    let page = Page::new(&node, &visit, Section::Settings, title);
+    page::render(&UserPage {
         page,
         user,
         done,
         link: None,
-    }))
-    .await
+    })
 }
 
 pub async fn new_password(State(node): State<Node>, visit: Visit, uri: Uri, form: Form) -> Answer {
@@ -205,12 +196,8 @@ pub async fn create_link(State(node): State<Node>, visit: Visit, request: Reques
         .unwrap_or_else(|| host::origin(&node, &parts));
     let link = format!("{console_url}/sign-in/link/{}", created.code.reveal());
 
-    let page = Page::new(
-        &node,
-        &visit,
-        Section::Settings,
-        format!("User {}", user.name),
-    );
+    let title = format!("User {}", user.name);
+    let page = Page::new(&node, &visit, Section::Settings, title);
     page::render(&UserPage {
         page,
         user,
@@ -222,5 +209,5 @@ pub async fn create_link(State(node): State<Node>, visit: Visit, request: Reques
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let user = find_user(&node, &uri)?;
     node.access.remove_user(&visit.caller, &user.name).await?;
-    Ok(page::see_other("/settings/users?done=removed"))
+    Ok(page::see_done("/settings/users", "removed"))
 }

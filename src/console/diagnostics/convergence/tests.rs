@@ -129,11 +129,11 @@ fn a_word_is_explained() {
     assert_eq!(why(&one), "by 1 change of settings");
     (one.verdict, one.differs_in) = (Verdict::Differs, vec![Part::Members]);
     assert_eq!(
-        (light(&one).kind, why(&one)),
+        (light(&one).tone.class(), why(&one)),
         ("warn", "in which machines are up".to_owned())
     );
     one.differs_in = vec![Part::Control];
-    assert_eq!(light(&one).kind, "bad");
+    assert_eq!(light(&one).tone.class(), "bad");
     (one.verdict, one.said_s) = (Verdict::Silent, None);
     assert_eq!(why(&one), "nothing heard yet");
 }

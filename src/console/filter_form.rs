@@ -1,0 +1,76 @@
+//! The filters of the log and of the crash reports, as they were typed.
+
+use crate::show;
+use ringfort_base::id::NodeId;
+use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
+use ringfort_observe::logline::text;
+
+/// The name and the value of each filter, in the order in which a URL has them.
+#[derive(Clone, Default)]
+pub struct FilterForm(Vec<(&'static str, String)>);
+
+impl FilterForm {
+    pub fn of(query: &Query, names: &[&'static str]) -> Result<Self, Problem> {
+        let mut filters = Vec::new();
+        for &name in names {
+            filters.push((name, query.text_or_empty(name)?.to_owned()));
+        }
+        Ok(Self(filters))
+    }
+
+    pub fn trimmed(mut self) -> Self {
+        for (_, value) in &mut self.0 {
+            *value = value.trim().to_owned();
+        }
+        self
+    }
+
+    /// Returns a filter for display. It is reduced to one line, because somebody else may have
+    /// crafted the URL.
+    pub fn get(&self, name: &str) -> String {
+        let filter = self.0.iter().find(|(known, _)| *known == name);
+        filter.map_or_else(String::new, |(_, value)| text::one_line(value))
+    }
+
+    /// Whether no filter is set.
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|(_, value)| value.is_empty())
+    }
+
+    pub fn has_more_than_text(&self) -> bool {
+        self.has_other_than(&["text"])
+    }
+
+    pub fn has_advanced_filters(&self) -> bool {
+        self.has_other_than(&["node", "level", "text"])
+    }
+
+    fn has_other_than(&self, names: &[&str]) -> bool {
+        let mut others = self.0.iter().filter(|(name, _)| !names.contains(name));
+        others.any(|(_, value)| !text::one_line(value).is_empty())
+    }
+
+    pub fn with_period(&self, since: &str, until: &str) -> Self {
+        self.clone().with("since", since).with("until", until)
+    }
+
+    pub fn with_node(&self, node: NodeId) -> Self {
+        self.clone().with("node", &node.to_string())
+    }
+
+    fn with(mut self, name: &'static str, value: &str) -> Self {
+        match self.0.iter_mut().find(|(known, _)| *known == name) {
+            Some((_, old)) => value.clone_into(old),
+            None => self.0.push((name, value.to_owned())),
+        }
+        self
+    }
+
+    /// Returns the filters as a query string.
+    pub fn query(&self) -> String {
+        let given = self.0.iter().filter(|(_, value)| !value.is_empty());
+        let pairs = given.map(|(name, value)| format!("{name}={}", show::escaped(value)));
+        pairs.collect::<Vec<_>>().join("&")
+    }
+}
