@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use toml_edit::Document;
 
-use crate::{INSTALLED_DATA, find_default_file, text_of, text_of_file};
+use crate::{INSTALLED_DATA, find_default_file, given_data, text_of, text_of_file};
 
 /// Returns the data directory from the first source that names one: the flags, the environment, or
 /// a line of the file. The default is [`INSTALLED_DATA`].
@@ -16,16 +16,6 @@ pub fn data(
     flags: &[(&'static str, String)],
 ) -> PathBuf {
     let environment: Vec<_> = environment.collect();
-    let flag = flags
-        .iter()
-        .find(|(name, _)| *name == "data")
-        .map(|(_, value)| PathBuf::from(value));
-    let variable = || {
-        environment
-            .iter()
-            .find(|(name, _)| name == "RINGFORT_DATA")
-            .map(|(_, value)| value.into())
-    };
     let from_file = || {
         let file = file
             .map(Path::to_owned)
@@ -33,7 +23,7 @@ pub fn data(
         data_in_text(&text_of_file(&file).ok()?)
     };
 
-    flag.or_else(variable)
+    given_data(&environment, flags)
         .or_else(from_file)
         .unwrap_or_else(|| INSTALLED_DATA.into())
 }

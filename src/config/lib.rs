@@ -176,14 +176,8 @@ impl Config {
             return Ok(());
         }
 
-        let place = self
-            .values
-            .get("backup_dir")
-            .map_or_else(String::new, |(_, source)| source.to_string());
-        Err(ConfigError {
-            place,
-            reason: format!("`backup_dir`: {}", SharedValueError::PrivateTmp),
-        })
+        let reason = format!("`backup_dir`: {}", SharedValueError::PrivateTmp);
+        Err(self.error_at("backup_dir", reason))
     }
 
     /// Fails if the key `given` is set without the key `other`.
@@ -191,14 +185,17 @@ impl Config {
         if self.value(given).is_empty() || !self.value(other).is_empty() {
             return Ok(());
         }
+        let reason = format!("`{given}` needs `{other}` beside it; give both or none");
+        Err(self.error_at(given, reason))
+    }
+
+    /// An error that names the place where the key `name` was set.
+    fn error_at(&self, name: &str, reason: String) -> ConfigError {
         let place = self
             .values
-            .get(given)
+            .get(name)
             .map_or_else(String::new, |(_, source)| source.to_string());
-        Err(ConfigError {
-            place,
-            reason: format!("`{given}` needs `{other}` beside it; give both or none"),
-        })
+        ConfigError { place, reason }
     }
 
     /// Parses the text of a configuration file, on top of the defaults. Fails at the first error.
@@ -393,9 +390,7 @@ impl Config {
 
     /// The directory whose files sources may import.
     pub fn import_dir(&self) -> Option<PathBuf> {
-        Some(self.value("import_dir"))
-            .filter(|dir| !dir.is_empty())
-            .map(PathBuf::from)
+        self.named("import_dir").map(PathBuf::from)
     }
 
     /// Origins of web pages that may use the data routes.
@@ -421,14 +416,8 @@ impl Config {
     /// manager has not passed a credential that they name.
     pub fn tls_files(&self) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
         let locate = |name: &str| {
-            let place = self
-                .values
-                .get(name)
-                .map_or_else(String::new, |(_, source)| source.to_string());
-            file::locate(self.value(name)).map_err(|error| ConfigError {
-                place,
-                reason: format!("`{name}`: {error}"),
-            })
+            file::locate(self.value(name))
+                .map_err(|error| self.error_at(name, format!("`{name}`: {error}")))
         };
 
         let given = !self.value("tls_cert").is_empty() && !self.value("tls_key").is_empty();
@@ -566,8 +555,8 @@ pub fn control_socket_of(data: &Path) -> PathBuf {
     }
 }
 
-/// The configuration file to read if none is named. `None` if that file does not exist.
-fn find_default_file(
+/// The data directory that a flag names, or else the environment.
+fn given_data(
     environment: &[(OsString, OsString)],
     flags: &[(&'static str, String)],
 ) -> Option<PathBuf> {
@@ -579,8 +568,16 @@ fn find_default_file(
         .iter()
         .find(|(name, _)| name == "RINGFORT_DATA")
         .map(|(_, value)| PathBuf::from(value));
+    flag.or(variable)
+}
 
-    let file = default_file_for(&flag.or(variable).unwrap_or_else(|| INSTALLED_DATA.into()));
+/// The configuration file to read if none is named. `None` if that file does not exist.
+fn find_default_file(
+    environment: &[(OsString, OsString)],
+    flags: &[(&'static str, String)],
+) -> Option<PathBuf> {
+    let data = given_data(environment, flags).unwrap_or_else(|| INSTALLED_DATA.into());
+    let file = default_file_for(&data);
     file.exists().then_some(file)
 }
 

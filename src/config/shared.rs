@@ -248,12 +248,13 @@ pub fn describe_change(key: &str, old: &str, new: &str) -> String {
             "backup_space",
             "mail_weekly",
             "app_unsigned",
+            "hub_bundles",
+            "check_in_every",
         ]
         .contains(&key) =>
         {
             value.to_owned()
         }
-        _ if ["hub_bundles", "check_in_every"].contains(&key) => value.to_owned(),
         _ => privacy::private(&short(value)),
     };
     format!("`{key}` from {} to {}", describe(old), describe(new))
