@@ -163,11 +163,7 @@ fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
 fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
     output::error(&message);
-    if let Ok(runtime) = runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build()
-    {
+    if let Ok(runtime) = current_thread_runtime() {
         runtime.block_on(refused_start::report_refusal(
             &run_args.lenient_data_dir(),
             exit,
@@ -175,6 +171,13 @@ fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
         ));
     }
     Failure::new(exit, "")
+}
+
+fn current_thread_runtime() -> io::Result<runtime::Runtime> {
+    runtime::Builder::new_current_thread()
+        .enable_io()
+        .enable_time()
+        .build()
 }
 
 /// The pid of the parent, from the environment variable `name`.
@@ -226,11 +229,7 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
         .iter()
         .for_each(|warning| tracing::warn!("{warning}"));
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build();
-    let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+    let runtime = current_thread_runtime().map_err(|error| Failure::io("starting", &error))?;
     let ended = runtime.block_on(async {
         match launcher {
             Some(_) => supervisor::run(&arguments, &config.data(), &logs, &[]).await,
@@ -252,10 +251,7 @@ fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8,
     let logs = Logs::new();
     logs.listen(&state.log);
 
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build();
+    let runtime = current_thread_runtime();
     let ended =
         runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
     ended.map_err(|error| Failure::io("starting the worker", &error))
@@ -288,11 +284,7 @@ fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8
 
 /// A short-lived `ringfort run` that sends a crash report to other nodes.
 fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
-    let runtime = runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build();
-    let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
+    let runtime = current_thread_runtime().map_err(|error| Failure::io("starting", &error))?;
     Ok(runtime.block_on(crash_sender::run(data)).code())
 }
 
@@ -453,7 +445,7 @@ async fn serve(
         let membership_task = join_cluster(&node, transport, declaration);
         let ended = tokio::select! {
             raised = ringfort_node::migrate::raise_level(&node) => {
-                raised.err().map(|older| Err(Failure::new(Exit::Unavailable, older.to_string())))
+                raised.err().map(|older| Err(Failure::new(Exit::Unavailable, older)))
             }
             () = signals.stop.wait() => Some(Ok(Exit::Ok)),
         };

@@ -137,9 +137,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
                 only: only.clone(),
                 ttl: ttl.clone(),
             };
-            let created = client
-                .request_with_body(Method::POST, "/v1/tokens", &request)
-                .await?;
+            let created = client.post("/v1/tokens", &request).await?;
 
             output::answer(&created, as_json, |created: CreatedToken| {
                 output::line(created.token);
@@ -147,11 +145,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             })?;
             output::warnings(&read::<CreatedToken>(&created)?.warnings);
         }
-        TokenCommand::Ls => output::answer(
-            &client.request(Method::GET, "/v1/tokens").await?,
-            as_json,
-            print_tokens,
-        )?,
+        TokenCommand::Ls => client.show("/v1/tokens", as_json, print_tokens).await?,
         TokenCommand::Show { token } => {
             let Tokens { tokens } = client.get("/v1/tokens").await?;
             let found = tokens
@@ -167,10 +161,7 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
         }
         TokenCommand::Rm { token } => {
             client
-                .request(
-                    Method::DELETE,
-                    &format!("/v1/tokens/{}", escape(token.as_bytes())),
-                )
+                .delete(&format!("/v1/tokens/{}", escape(token.as_bytes())))
                 .await?;
             output::note(format_args!("token {token} is removed"));
         }
@@ -203,10 +194,9 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
         } => {
             if find_user(client, name).await?.is_some() {
                 let advice = "`ringfort user passwd` gives it another password";
-                return Err(Failure::new(
-                    Exit::Usage,
-                    format!("there is a user `{name}` already; {advice}; nothing was changed"),
-                ));
+                return Err(Failure::usage(format!(
+                    "there is a user `{name}` already; {advice}; nothing was changed"
+                )));
             }
 
             let password = if *no_password {
@@ -231,16 +221,10 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 scopes: None,
                 groups: None,
             };
-            client
-                .request_with_body(Method::PUT, &user_path(name), &request)
-                .await?;
+            client.put(&user_path(name), &request).await?;
             output::note(format_args!("user {name} has a new password"));
         }
-        UserCommand::Ls => output::answer(
-            &client.request(Method::GET, "/v1/users").await?,
-            as_json,
-            print_users,
-        )?,
+        UserCommand::Ls => client.show("/v1/users", as_json, print_users).await?,
         UserCommand::Show { name } => {
             let user = find_user(client, name)
                 .await?
@@ -274,7 +258,7 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             })?;
         }
         UserCommand::Rm { name } => {
-            client.request(Method::DELETE, &user_path(name)).await?;
+            client.delete(&user_path(name)).await?;
             output::note(format_args!("user {name} is removed"));
         }
         UserCommand::Link { name, ttl } => print_sign_in_link(client, name, ttl, as_json).await?,
@@ -322,9 +306,7 @@ async fn print_sign_in_link(client: &Client, name: &str, ttl: &str, as_json: boo
         user: name.to_owned(),
         ttl: Some(ttl.to_owned()),
     };
-    let response = client
-        .request_with_body(Method::POST, "/v1/sign-in-links", &request)
-        .await?;
+    let response = client.post("/v1/sign-in-links", &request).await?;
     let CreatedSignInLink { url, expires, .. } = read(&response)?;
 
     if as_json {

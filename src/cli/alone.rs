@@ -31,7 +31,7 @@ use ringfort_net::client::full_body;
 use ringfort_proto::tasks::definition::duration_ms;
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;
-use ringfort_proto::tasks::{TaskError, state};
+use ringfort_proto::tasks::state;
 
 mod descendants;
 mod guard;
@@ -84,13 +84,13 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     }
 
     let name = &arguments.name;
-    let usage = |error: TaskError| Failure::new(Exit::Usage, error.to_string());
-    state::check_name(name).map_err(usage)?;
-    let timeout_ms = duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(usage)?;
+    state::check_name(name).map_err(Failure::usage)?;
+    let timeout_ms =
+        duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(Failure::usage)?;
 
     let random = rng::nonzero_u64().map_err(failed)?;
-    let session =
-        Life::new(&format!("{name}-{:06x}", random >> 40), timeout_ms, random).map_err(usage)?;
+    let session = Life::new(&format!("{name}-{:06x}", random >> 40), timeout_ms, random)
+        .map_err(Failure::usage)?;
     let mut signals = Signals::listen().map_err(failed)?;
     let mut task = TaskClient {
         global,

@@ -16,12 +16,12 @@ use crate::app_log::print_logs;
 use crate::client::Client;
 use crate::deploy::send_package;
 use crate::output::{self, Done, Failure, read};
+use crate::table::print_fields;
 use crate::transfer::source::Source;
 use crate::{pack, prompt};
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::package;
-use ringfort_apps::view::{AppMachineStatus, AppStatus, HandlerStats};
-use ringfort_base::exit::Exit;
+use ringfort_apps::view::{AppMachineStatus, AppStatus};
 use ringfort_base::units;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 
@@ -151,11 +151,9 @@ pub async fn run(
             };
             apply(&client()?, file, flags, as_json).await
         }
-        AppCommand::Status | AppCommand::Show { object: None } => output::answer(
-            &client()?.request(Method::GET, "/v1/app").await?,
-            as_json,
-            print_status,
-        ),
+        AppCommand::Status | AppCommand::Show { object: None } => {
+            client()?.show("/v1/app", as_json, print_status).await
+        }
         AppCommand::Start { accept_overwrite } => {
             let path = if *accept_overwrite {
                 "/v1/app/start?accept_overwrite=true"
@@ -191,7 +189,7 @@ pub async fn run(
                 "The app stops answering devices, and its earlier versions are forgotten.",
                 "remove",
             )?;
-            client()?.request(Method::DELETE, "/v1/app").await?;
+            client()?.delete("/v1/app").await?;
             output::note(
                 "the app is removed, and its tasks, sources and consumers are paused; its data stays",
             );
@@ -261,13 +259,10 @@ async fn apply(client: &Client, file: &Path, flags: ApplyFlags, as_json: bool) -
 
 fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     if file.is_dir() {
-        return Err(Failure::new(
-            Exit::Usage,
-            format!(
-                "{} is a directory; make a package with `ringfort app pack`",
-                file.display()
-            ),
-        ));
+        return Err(Failure::usage(format!(
+            "{} is a directory; make a package with `ringfort app pack`",
+            file.display()
+        )));
     }
 
     let mut bytes = Vec::new();
@@ -276,10 +271,11 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
         .take(PACKAGE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut bytes);
     if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
-        return Err(Failure::new(
-            Exit::BadData,
-            format!("{}: {}", file.display(), package::TOO_LARGE_MESSAGE),
-        ));
+        return Err(Failure::bad_data(format!(
+            "{}: {}",
+            file.display(),
+            package::TOO_LARGE_MESSAGE
+        )));
     }
     Ok(bytes)
 }
@@ -331,18 +327,6 @@ fn print_status(status: AppStatus) {
         output::line(format_args!("Rolled back {reason}"));
     }
 
-    let row = |machine: &AppMachineStatus| {
-        let counts = [machine.calls, machine.failures, machine.restarts].map(units::count);
-        let names = [
-            machine.machine.clone(),
-            machine.version.clone().unwrap_or_else(|| "-".to_owned()),
-        ];
-        names
-            .into_iter()
-            .chain(counts)
-            .chain([units::latency(machine.mean_us())])
-            .collect()
-    };
     let head = [
         "MACHINE",
         "VERSION",
@@ -350,14 +334,17 @@ fn print_status(status: AppStatus) {
         "FAILURES",
         "RESTARTS",
         "MEAN TIME",
-    ]
-    .map(str::to_owned)
-    .to_vec();
-    output::table(
-        &std::iter::once(head)
-            .chain(status.machines.iter().map(row))
-            .collect::<Vec<_>>(),
-    );
+    ];
+    print_fields(status.machines.iter().collect(), &head, |machine| {
+        (
+            &machine.machine,
+            &machine.version,
+            units::count(machine.calls),
+            units::count(machine.failures),
+            units::count(machine.restarts),
+            units::latency(machine.mean_us()),
+        )
+    });
     print_handlers_timers_and_servers(&status);
 
     let mut problems: Vec<_> = status
@@ -399,23 +386,16 @@ fn print_status(status: AppStatus) {
 fn print_handlers_timers_and_servers(status: &AppStatus) {
     let exports = status.exports();
     if exports.iter().any(|export| export.name != "fetch") {
-        let row = |handler: &HandlerStats| {
-            vec![
-                handler.name.clone(),
+        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"];
+        print_fields(exports.iter().collect(), &head, |handler| {
+            (
+                &handler.name,
                 units::count(handler.calls),
                 units::count(handler.failures),
                 units::latency(handler.mean_us()),
                 units::latency(handler.longest_us),
-            ]
-        };
-        let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"]
-            .map(str::to_owned)
-            .to_vec();
-        output::table(
-            &std::iter::once(head)
-                .chain(exports.iter().map(row))
-                .collect::<Vec<_>>(),
-        );
+            )
+        });
     }
 
     let timers = |AppMachineStatus {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use hyper::Method;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query};
 use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
 use crate::transfer::source::Source;
@@ -140,10 +140,7 @@ fn open_decrypted(
         .map(|key| secret::read_whole(key, PEM_BYTES_MAX))
         .transpose()?;
     let bad_data = |reason: String| {
-        Failure::new(
-            Exit::BadData,
-            format!("{}: {reason}; nothing was sent", file.display()),
-        )
+        Failure::bad_data(format!("{}: {reason}; nothing was sent", file.display()))
     };
     let decrypt = |source: Source| {
         encryption::decrypting_reader(source.reader, key.as_deref())
@@ -304,7 +301,7 @@ fn request_for_file(arguments: &RestoreArguments) -> Result<(String, Source), Fa
         ("as", arguments.called.as_deref()),
         ("without_app", arguments.without_app.then_some("true")),
     ];
-    Ok((transfer::with_query("/v1/restore", &query), source))
+    Ok((with_query("/v1/restore", &query), source))
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
@@ -392,15 +389,12 @@ pub async fn promote(client: &Client, as_json: bool) -> Done {
         prompt::confirm(warning, "promote")?;
     }
 
-    output::answer(
-        &client.request(Method::POST, "/v1/promote").await?,
-        as_json,
-        |Promotion { was_copy }| {
-            output::note(if was_copy {
-                "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
-            } else {
-                "this cluster is no copy; nothing was changed"
-            });
-        },
-    )
+    let response = client.request(Method::POST, "/v1/promote").await?;
+    output::answer(&response, as_json, |Promotion { was_copy }| {
+        output::note(if was_copy {
+            "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
+        } else {
+            "this cluster is no copy; nothing was changed"
+        });
+    })
 }

@@ -136,7 +136,7 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
                 )?;
             }
 
-            client.request(Method::DELETE, &path(name)).await?;
+            client.delete(&path(name)).await?;
             if replace::is_staging_bucket(name) {
                 output::note(
                     "the restore is given up, and the bucket that it was to replace keeps its content",

@@ -20,8 +20,7 @@ use crate::output::{Done, Failure};
 use crate::table::{print_fields, shown};
 use ringfort_api::bundle::Bundles;
 use ringfort_base::exit::Exit;
-use ringfort_base::{checksum, compressed, user_file};
-use ringfort_net::client::full_body;
+use ringfort_base::{checksum, codec, compressed, user_file};
 
 pub mod summary;
 
@@ -145,11 +144,7 @@ pub(crate) async fn find_or_create(
             small: choice.small,
             hide_names: choice.hide_names,
         };
-        return output::read(
-            &client
-                .request_with_body(Method::POST, "/v1/debug/bundle", &options)
-                .await?,
-        );
+        return output::read(&client.post("/v1/debug/bundle", &options).await?);
     };
 
     let stored: Bundles = client.get("/v1/debug/bundles").await?;
@@ -250,12 +245,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
 
 async fn download(client: &Client, id: &str, to: &Path) -> Done {
     let response = client
-        .send(
-            Method::GET,
-            &format!("/v1/debug/bundles/{}", escape(id.as_bytes())),
-            &[],
-            full_body(""),
-        )
+        .send_get(&format!("/v1/debug/bundles/{}", escape(id.as_bytes())))
         .await?;
     write_new(to, &response.bytes().await?)
 }
@@ -307,12 +297,8 @@ async fn preview(
             escape(bundle.id.as_bytes()),
             escape(file.as_bytes())
         );
-        let bytes = client
-            .send(Method::GET, &path, &[], full_body(""))
-            .await?
-            .bytes()
-            .await?;
-        return output::raw(&bytes).map_err(|error| Failure::io("standard output", &error));
+        let bytes = client.get_bytes(&path).await?;
+        return output::print_raw(&bytes);
     }
 
     if as_json {
@@ -329,15 +315,15 @@ async fn preview(
 /// verifying their checksums.
 pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Done {
     let paths = sort_parts(paths)
-        .map_err(|reason| Failure::new(Exit::BadData, format!("{reason}; nothing was unpacked")))?;
+        .map_err(|reason| Failure::bad_data(format!("{reason}; nothing was unpacked")))?;
     let Some(path) = paths.first() else {
         return Ok(());
     };
     let bad_data = |reason: String| {
-        Failure::new(
-            Exit::BadData,
-            format!("{}: {reason}; nothing was unpacked", path.display()),
-        )
+        Failure::bad_data(format!(
+            "{}: {reason}; nothing was unpacked",
+            path.display()
+        ))
     };
 
     // Some browsers unpack a download.
@@ -384,11 +370,7 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
         }
 
         let bytes = read(&name)?;
-        let actual_sha256: String = checksum::sha256(&[&bytes])
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        if actual_sha256 != expected_sha256 {
+        if codec::hex(&checksum::sha256(&[&bytes])) != expected_sha256 {
             return Err(changed());
         }
         files.push((name, bytes));

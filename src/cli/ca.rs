@@ -18,7 +18,6 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
-use ringfort_net::client::full_body;
 use ringfort_proto::control::trust::Step;
 use ringfort_runtime::certificate;
 use ringfort_store::identity::replacement;
@@ -85,11 +84,11 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
         None => show(&arguments.show, global, config).await,
         Some(CaCommand::Show(arguments)) => show(arguments, global, config).await,
         Some(CaCommand::Fetch(arguments)) => fetch(arguments, global).await,
-        Some(CaCommand::Status) => output::answer(
-            &client()?.request(Method::GET, "/v1/ca/status").await?,
-            global.json,
-            print_status,
-        ),
+        Some(CaCommand::Status) => {
+            client()?
+                .show("/v1/ca/status", global.json, print_status)
+                .await
+        }
         Some(CaCommand::Prepare) => replace(&client()?, Step::Prepare, global.json).await,
         Some(CaCommand::Switch) => replace(&client()?, Step::Switch, global.json).await,
         Some(CaCommand::Finish) => replace(&client()?, Step::Finish, global.json).await,
@@ -168,7 +167,7 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
             let other = replacement::other(&config.data().join("identity"));
             current
                 + &other
-                    .map_err(|error| Failure::new(Exit::Io, error.to_string()))?
+                    .map_err(|error| Failure::new(Exit::Io, error))?
                     .unwrap_or_default()
         }
         result => result?,
@@ -178,19 +177,12 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
 }
 
 async fn download_pem(client: &Client, path: &str) -> Result<String, Failure> {
-    let bytes = client
-        .send(Method::GET, path, &[], full_body(""))
-        .await?
-        .bytes()
-        .await?;
+    let bytes = client.get_bytes(path).await?;
     String::from_utf8(bytes).map_err(|_binary| not_a_certificate())
 }
 
 fn not_a_certificate() -> Failure {
-    Failure::new(
-        Exit::BadData,
-        "what the node sent is not a certificate; nothing was written",
-    )
+    Failure::bad_data("what the node sent is not a certificate; nothing was written")
 }
 
 fn fingerprint_of(pem: &str) -> Result<String, Failure> {
@@ -214,15 +206,11 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
 async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
     let url = connect::explicit_url(global)?.ok_or_else(|| {
-        Failure::new(
-            Exit::Usage,
-            "say from where: `--url https://HOST:7480`; nothing was sent",
-        )
+        Failure::usage("say from where: `--url https://HOST:7480`; nothing was sent")
     })?;
     let target = Target::parse(&url)?;
     if !matches!(target, Target::Tls(..)) {
-        return Err(Failure::new(
-            Exit::Usage,
+        return Err(Failure::usage(
             "a fingerprint is checked over https:// only; nothing was sent",
         ));
     }

@@ -5,10 +5,9 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use hyper::{Method, StatusCode};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, with_query, with_segments};
 use crate::output;
 use crate::output::{Done, Failure};
-use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
@@ -42,16 +41,12 @@ fn compute(command: &[String]) -> Result<Vec<u8>, Failure> {
     let finished = finished.map_err(|error| Failure::io(program, &error))?;
 
     if !finished.status.success() {
-        return Err(Failure::new(
-            Exit::BadData,
-            format!("{program} failed ({}); nothing was stored", finished.status),
-        ));
+        return Err(Failure::bad_data(format!(
+            "{program} failed ({}); nothing was stored",
+            finished.status
+        )));
     }
     Ok(finished.stdout)
-}
-
-fn print(result: &[u8]) -> Done {
-    output::raw(result).map_err(|error| Failure::io("standard output", &error))
 }
 
 /// Computes and stores a result. Returns `None` if a source has changed meanwhile.
@@ -89,23 +84,16 @@ pub async fn cache(
 ) -> Done {
     let mut parameters = vec![("wait", Some("5m")), ("ttl", ttl.as_deref())];
     parameters.extend(of.iter().map(|source| ("of", Some(source.as_str()))));
-    let path = with_query(
-        &format!(
-            "/v1/cache/{}/{}",
-            escape(bucket.as_bytes()),
-            escape(id.as_bytes())
-        ),
-        &parameters,
-    );
+    let path = with_query(&with_segments("/v1/cache", &[bucket, id]), &parameters);
 
     for _ in 0..ATTEMPTS_MAX {
-        let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+        let response = client.send_get(&path).await?;
         let Some(ticket) = response.header(TICKET_HEADER) else {
-            return print(&response.bytes().await?);
+            return output::print_raw(&response.bytes().await?);
         };
 
         match compute_and_store(client, &path, ticket, command).await {
-            Ok(Some(result)) => return print(&result),
+            Ok(Some(result)) => return output::print_raw(&result),
             Ok(None) => {}
             Err(failure) => {
                 let _otherwise_the_ticket_expires = client

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::output::{self, Failure, read};
+use crate::output::{self, Done, Failure, read};
 use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::backoff::Backoff;
@@ -85,18 +85,13 @@ impl Target {
             .next();
         if authority.is_some_and(|authority| authority.contains('@')) {
             let reason = "a secret in a URL can be read by every process of this machine; give --token-file FILE";
-            return Err(Failure::new(
-                Exit::Usage,
-                format!("the node's address: {reason}; nothing was sent"),
-            ));
+            return Err(Failure::usage(format!(
+                "the node's address: {reason}; nothing was sent"
+            )));
         }
 
-        let invalid_url = |reason| {
-            Failure::new(
-                Exit::Usage,
-                format!("`{url}` is not a node's address: {reason}"),
-            )
-        };
+        let invalid_url =
+            |reason| Failure::usage(format!("`{url}` is not a node's address: {reason}"));
         let uri: hyper::Uri = url.parse().map_err(|_invalid| invalid_url(URL_ADVICE))?;
         if !matches!(
             uri.path_and_query()
@@ -104,10 +99,9 @@ impl Target {
             None | Some("" | "/")
         ) {
             let reason = "it has more than scheme, host and port";
-            return Err(Failure::new(
-                Exit::Usage,
-                format!("the node's address: {reason}; {URL_ADVICE}; nothing was sent"),
-            ));
+            return Err(Failure::usage(format!(
+                "the node's address: {reason}; {URL_ADVICE}; nothing was sent"
+            )));
         }
 
         match (uri.scheme_str(), uri.host(), uri.port_u16()) {
@@ -127,15 +121,26 @@ pub fn escape(bytes: &[u8]) -> String {
     percent_encode(bytes, ESCAPED_BYTES).to_string()
 }
 
+/// Appends each of `segments` to `base` as an escaped path segment.
+pub(crate) fn with_segments(base: &str, segments: &[&str]) -> String {
+    segments.iter().fold(base.to_owned(), |path, segment| {
+        format!("{path}/{}", escape(segment.as_bytes()))
+    })
+}
+
+/// Appends the parameters that have a value to `path` as an escaped query.
+pub(crate) fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
+    let given = parameters
+        .iter()
+        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
+    format!("{path}?{}", given.collect::<Vec<_>>().join("&"))
+}
+
 /// Parses the value of a flag as an enum of the API. An invalid value gets the same exit status as
 /// if the node had refused it.
 pub(crate) fn choice<T: DeserializeOwned>(flag: &str, given: impl Serialize) -> Result<T, Failure> {
-    T::deserialize(json!(given)).map_err(|error| {
-        Failure::new(
-            Exit::BadData,
-            format!("{flag}: {error}; nothing was changed"),
-        )
-    })
+    T::deserialize(json!(given))
+        .map_err(|error| Failure::bad_data(format!("{flag}: {error}; nothing was changed")))
 }
 
 /// A node's response whose head has been read, and whose body has not.
@@ -165,6 +170,11 @@ impl Client {
             token,
             trust: None,
         }
+    }
+
+    /// Creates a client for a control socket, which needs no token.
+    pub fn for_socket(path: PathBuf) -> Self {
+        Self::new(Target::Socket(path), None)
     }
 
     /// Sets how the node's TLS certificate is verified.
@@ -247,8 +257,7 @@ impl Client {
 
     async fn connect_tcp(&self, host: &str, port: u16) -> Result<TcpStream, Failure> {
         let addresses = resolve::resolve(host, port).await;
-        let addresses =
-            addresses.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+        let addresses = addresses.map_err(|error| Failure::new(Exit::Unavailable, error))?;
 
         if matches!(self.target, Target::Tcp(..))
             && let Some(address) = addresses.iter().find(|address| !address.ip().is_loopback())
@@ -256,7 +265,7 @@ impl Client {
             let reason =
                 "is not this machine, and over plain HTTP a token could be read on the way";
             let message = format!("{address} {reason}; write https:// in front; nothing was sent");
-            return Err(Failure::new(Exit::Usage, message));
+            return Err(Failure::usage(message));
         }
 
         client::connect(&addresses)
@@ -332,14 +341,38 @@ impl Client {
         read(&self.request(Method::GET, path).await?)
     }
 
-    /// Sends a request with a JSON body, and reads a JSON response.
-    pub(crate) async fn request_with_body(
+    /// Sends a `GET`, and reads the head of the response.
+    pub async fn send_get(&self, path: &str) -> Result<NodeResponse, Failure> {
+        self.send(Method::GET, path, &[], full_body("")).await
+    }
+
+    /// Sends a `GET`, and reads the body of a successful response.
+    pub async fn get_bytes(&self, path: &str) -> Result<Vec<u8>, Failure> {
+        self.send_get(path).await?.bytes().await
+    }
+
+    /// Sends a `GET`, and prints the response as [`output::answer`] does.
+    pub(crate) async fn show<T: DeserializeOwned>(
         &self,
-        method: Method,
         path: &str,
-        document: &impl Serialize,
-    ) -> Result<Value, Failure> {
-        self.send_json(method, path, document).await?.json().await
+        as_json: bool,
+        print: impl FnOnce(T),
+    ) -> Done {
+        output::answer(&self.request(Method::GET, path).await?, as_json, print)
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<Value, Failure> {
+        self.request(Method::DELETE, path).await
+    }
+
+    /// Sends a `POST` with a JSON body, and reads a JSON response.
+    pub(crate) async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value, Failure> {
+        self.send_json(Method::POST, path, body).await?.json().await
+    }
+
+    /// Sends a `PUT` with a JSON body, and reads a JSON response.
+    pub(crate) async fn put(&self, path: &str, body: &impl Serialize) -> Result<Value, Failure> {
+        self.send_json(Method::PUT, path, body).await?.json().await
     }
 
     /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. That is
@@ -368,7 +401,7 @@ impl Client {
         let deadline = time::mono() + UPDATE_TIMEOUT;
 
         loop {
-            let response = self.send(Method::GET, path, &[], full_body("")).await?;
+            let response = self.send_get(path).await?;
             let etag = response.header("etag").map(str::to_owned);
             let current = response.json().await?;
 
@@ -454,9 +487,7 @@ impl Connection {
         if let Some(token) = &self.client.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {}", token.reveal()));
         }
-        let request = request
-            .body(body)
-            .map_err(|error| Failure::new(Exit::Usage, error.to_string()))?;
+        let request = request.body(body).map_err(Failure::usage)?;
 
         self.inner
             .send(request)
@@ -488,8 +519,7 @@ impl NodeResponse {
         let mut body = Vec::new();
         while let Some(chunk) = self.read_chunk().await? {
             if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-                return Err(Failure::new(
-                    Exit::BadData,
+                return Err(Failure::bad_data(
                     "the answer is larger than any of a node's",
                 ));
             }
@@ -508,9 +538,8 @@ impl NodeResponse {
         if bytes.is_empty() {
             return Ok(Value::Null);
         }
-        serde_json::from_slice(&bytes).map_err(|error| {
-            Failure::new(Exit::BadData, format!("the answer is not JSON: {error}"))
-        })
+        serde_json::from_slice(&bytes)
+            .map_err(|error| Failure::bad_data(format!("the answer is not JSON: {error}")))
     }
 }
 

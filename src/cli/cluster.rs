@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_segments};
 use crate::output::{Done, Failure, read};
 use crate::table::{print_fields, print_pairs};
 use crate::{output, prompt};
@@ -147,11 +147,7 @@ pub struct UndrainArguments {
 
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
     match &arguments.order {
-        None | Some(MembersCommand::Ls) => output::answer(
-            &client.request(Method::GET, "/v1/members").await?,
-            as_json,
-            print_members,
-        ),
+        None | Some(MembersCommand::Ls) => client.show("/v1/members", as_json, print_members).await,
         Some(MembersCommand::Show { node }) => {
             let member = find_member(client, node)
                 .await?
@@ -235,15 +231,10 @@ fn print_members(Members { members }: Members) {
 }
 
 async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
-    let response = client
-        .request_with_body(
-            Method::POST,
-            "/v1/members/find",
-            &FindMembersRequest {
-                addresses: addresses.to_vec(),
-            },
-        )
-        .await?;
+    let request = FindMembersRequest {
+        addresses: addresses.to_vec(),
+    };
+    let response = client.post("/v1/members/find", &request).await?;
     output::answer(&response, as_json, |FindMembersResponse { addresses }| {
         print_fields(
             addresses,
@@ -278,11 +269,8 @@ pub async fn ring(client: &Client, arguments: &RingArguments, as_json: bool) -> 
         return run_ring_command(client, command).await;
     }
 
-    output::answer(
-        &client.request(Method::GET, "/v1/ring").await?,
-        as_json,
-        |ring| print_ring(ring, arguments.partitions),
-    )
+    let print = |ring| print_ring(ring, arguments.partitions);
+    client.show("/v1/ring", as_json, print).await
 }
 
 fn print_ring(ring: RingView, with_partitions: bool) {
@@ -395,9 +383,7 @@ async fn run_ring_command(client: &Client, command: &RingCommand) -> Done {
                 reason: reason.clone(),
                 lasts: lasts.clone().into(),
             };
-            client
-                .request_with_body(Method::POST, "/v1/ring/pause", &request)
-                .await?;
+            client.post("/v1/ring/pause", &request).await?;
             output::note(format_args!(
                 "copying is paused on all machines for {lasts}; `ringfort ring resume` continues it"
             ));
@@ -430,11 +416,7 @@ fn describe_handoff(ring: &RingView) -> String {
 
 pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: bool) -> Done {
     let WhereArguments { bucket, key } = arguments;
-    let path = format!(
-        "/v1/where/{}/{}",
-        escape(bucket.as_bytes()),
-        escape(key.as_bytes())
-    );
+    let path = with_segments("/v1/where", &[bucket, key]);
     let response = client.request(Method::GET, &path).await?;
 
     output::answer(
@@ -604,9 +586,7 @@ pub async fn remove(client: &Client, arguments: &RemoveArguments, as_json: bool)
         gone_for_good: *gone_for_good,
     };
     output::answer(
-        &client
-            .request_with_body(Method::POST, &path(node, "remove"), &request)
-            .await?,
+        &client.post(&path(node, "remove"), &request).await?,
         as_json,
         print_member_change,
     )
@@ -640,14 +620,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
             replaces: Some(old.clone()),
             gone_for_good: *gone_for_good,
         };
-        show_invite(
-            read(
-                &client
-                    .request_with_body(Method::POST, "/v1/invites", &request)
-                    .await?,
-            )?,
-            as_json,
-        );
+        show_invite(read(&client.post("/v1/invites", &request).await?)?, as_json);
         if !as_json {
             output::note(format_args!(
                 "it takes the place of `{old}`, which leaves when its data is copied"
@@ -674,9 +647,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         gone_for_good: *gone_for_good,
     };
     output::answer(
-        &client
-            .request_with_body(Method::POST, &path(old, "replace"), &request)
-            .await?,
+        &client.post(&path(old, "replace"), &request).await?,
         as_json,
         print_member_change,
     )
@@ -692,9 +663,7 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
         reason: reason.clone(),
         lasts: lasts.clone(),
     };
-    let response = client
-        .request_with_body(Method::POST, &path(node, "drain"), &request)
-        .await?;
+    let response = client.post(&path(node, "drain"), &request).await?;
 
     output::answer(
         &response,

@@ -61,10 +61,9 @@ fn read_variable(name: &str) -> Result<Option<String>, Failure> {
     match std::env::var(name) {
         Ok(value) => Ok(Some(value)),
         Err(std::env::VarError::NotPresent) => Ok(None),
-        Err(std::env::VarError::NotUnicode(_)) => Err(Failure::new(
-            Exit::Usage,
-            format!("{name} is not UTF-8 text; nothing was sent"),
-        )),
+        Err(std::env::VarError::NotUnicode(_)) => Err(Failure::usage(format!(
+            "{name} is not UTF-8 text; nothing was sent"
+        ))),
     }
 }
 
@@ -99,10 +98,7 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
         let text = file::read(Path::new(DEV_FILE), SECRET_FILE_BYTES_MAX, Privacy::Secret)
             .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was sent")))?;
         let dev: DevFile = serde_json::from_slice(&text).map_err(|error| {
-            Failure::new(
-                Exit::BadData,
-                format!("{DEV_FILE}: {error}; start `ringfort dev` again"),
-            )
+            Failure::bad_data(format!("{DEV_FILE}: {error}; start `ringfort dev` again"))
         })?;
 
         let is_listening = |url: &&String| {
@@ -125,7 +121,7 @@ fn find_node(global: &Global, config: &Config) -> Result<(Client, String), Failu
                     "RINGFORT_DATA and ./{DEV_FILE} name different clusters; nothing was sent; unset the variable, or \
                      change the directory"
                 );
-                return Err(Failure::new(Exit::Usage, message));
+                return Err(Failure::usage(message));
             }
 
             // `RINGFORT_TOKEN` is ignored, because it belongs to the node of `RINGFORT_URL`.
@@ -191,8 +187,7 @@ fn load_trust(global: &Global, config: &Config) -> Result<Trust, Failure> {
         return Trust::file(&local);
     }
 
-    Err(Failure::new(
-        Exit::Usage,
+    Err(Failure::usage(
         "over https:// a node is checked, and there is no authority to check it by; nothing was sent. Run `ringfort ca \
          --fingerprint` on the node's machine, here `ringfort ca fetch --url URL --fingerprint FINGERPRINT -o ca.pem`, \
          and give --ca ca.pem or set RINGFORT_CA=ca.pem",

@@ -4,12 +4,10 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::Client;
+use crate::client::{Client, with_query};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::{print_fields, shown};
-use crate::transfer::with_query;
-use ringfort_base::exit::Exit;
 use ringfort_diagnostics::crashes::view::{CrashView, CrashesView, SilentNode};
 use ringfort_observe::crash::Report;
 
@@ -84,8 +82,9 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
         &filters.map(|(name, value)| (name, value.as_deref())),
     );
 
+    let response = client.request(Method::GET, &path).await?;
     output::answer(
-        &client.request(Method::GET, &path).await?,
+        &response,
         as_json,
         |CrashesView {
              crashes,
@@ -127,8 +126,7 @@ async fn fetch_report(client: &Client, id: &str) -> Result<Value, Failure> {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     {
-        return Err(Failure::new(
-            Exit::Usage,
+        return Err(Failure::usage(
             "an id is as `ringfort crashes ls` shows it; nothing was asked",
         ));
     }
@@ -176,11 +174,6 @@ fn print_report(report: Report) {
         ("Cut", report.cut),
     ];
     for (name, lines) in sections {
-        if !lines.is_empty() {
-            output::line(format_args!("\n{name}"));
-            for line in &lines {
-                output::line(format_args!("  {line}"));
-            }
-        }
+        output::section(name, lines);
     }
 }

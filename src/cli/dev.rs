@@ -15,7 +15,7 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::Method;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
@@ -112,7 +112,7 @@ fn open_import(import: &ImportArguments) -> Result<ImportFile, Failure> {
     let file = ImportFile::open(import)?;
     if file.is_empty() {
         let message = format!("{} is empty", import.file.display());
-        return Err(Failure::new(Exit::BadData, message));
+        return Err(Failure::bad_data(message));
     }
     Ok(file)
 }
@@ -139,8 +139,7 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
         .collect();
 
     for dir in nodes.iter().map(|node| &node.data).chain([dir]) {
-        data_dir::refuse_root(dir)
-            .map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+        data_dir::refuse_root(dir).map_err(|error| Failure::new(Exit::Denied, error))?;
     }
     for node in &nodes {
         let socket = config::control_socket_of(&node.data);
@@ -149,14 +148,13 @@ pub async fn dev(arguments: &DevArguments, global: &Global) -> Done {
             let message = format!(
                 "{socket} is too long for a socket's path; give a shorter --data; nothing was made"
             );
-            return Err(Failure::new(Exit::Usage, message));
+            return Err(Failure::usage(message));
         }
         data_dir::make(&node.data).map_err(failed)?;
     }
 
     // Lock the directory before touching any file of another `ringfort dev`.
-    let _lock =
-        data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+    let _lock = data_dir::lock(dir).map_err(|error| Failure::new(Exit::Unavailable, error))?;
     let previous = take_previous_tokens(dir).map_err(failed)?;
 
     let not_started = |Failure { exit, message, .. }| {
@@ -216,10 +214,9 @@ fn check_ports_unchanged(nodes: &[DevNode]) -> Done {
     };
     match first.last_url() {
         Some(old) if old != first.url && !second.is_new() && second.last_url().is_some() => {
-            Err(Failure::new(
-                Exit::Usage,
-                format!("this cluster was made at {old}; give that --port, or another --data"),
-            ))
+            Err(Failure::usage(format!(
+                "this cluster was made at {old}; give that --port, or another --data"
+            )))
         }
         _ => Ok(()),
     }
@@ -339,15 +336,9 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
             replaces: None,
             gone_for_good: false,
         };
-        let invite: Invitation = read(
-            &request_with_retries(
-                &first.control_client(),
-                Method::POST,
-                "/v1/invites",
-                &request,
-            )
-            .await?,
-        )?;
+        let client = first.control_client();
+        let invite: Invitation =
+            read(&with_retries(|| client.post("/v1/invites", &request)).await?)?;
         data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
 
         node.start(Some(&token), verbose).map_err(failed)?;
@@ -477,18 +468,8 @@ async fn is_token_valid(url: &str, token: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Sends a change, with retries: on a busy machine the nodes may not respond to their leader in
-/// time.
-async fn request_with_retries(
-    control_client: &Client,
-    method: Method,
-    path: &str,
-    document: &impl Serialize,
-) -> Result<Value, Failure> {
-    with_retries(|| control_client.request_with_body(method.clone(), path, document)).await
-}
-
-/// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`].
+/// Runs a request, and retries it up to ten times while it fails with [`Exit::TryAgain`]. On a
+/// busy machine the nodes may not respond to their leader in time.
 async fn with_retries<T, F: Future<Output = Result<T, Failure>>>(
     request: impl Fn() -> F,
 ) -> Result<T, Failure> {
@@ -515,16 +496,14 @@ async fn create_token(
         only: Vec::new(),
         ttl: None,
     };
-    let response =
-        match request_with_retries(control_client, Method::POST, "/v1/tokens", &document).await {
-            Ok(response) => response,
-            Err(_name_in_use) => {
-                control_client
-                    .request(Method::DELETE, &format!("/v1/tokens/{name}"))
-                    .await?;
-                request_with_retries(control_client, Method::POST, "/v1/tokens", &document).await?
-            }
-        };
+    let create = || control_client.post("/v1/tokens", &document);
+    let response = match with_retries(create).await {
+        Ok(response) => response,
+        Err(_name_in_use) => {
+            control_client.delete(&format!("/v1/tokens/{name}")).await?;
+            with_retries(create).await?
+        }
+    };
     Ok(read::<CreatedToken>(&response)?.token)
 }
 
@@ -536,22 +515,15 @@ async fn sign_in_path(control_client: &Client) -> Result<String, Failure> {
         scopes: Some(vec![Scope::Admin]),
         groups: None,
     };
-    request_with_retries(
-        control_client,
-        Method::PUT,
-        &format!("/v1/users/{DEV_USER}"),
-        &user,
-    )
-    .await?;
+    let path = format!("/v1/users/{DEV_USER}");
+    with_retries(|| control_client.put(&path, &user)).await?;
 
     let link = SignInLinkRequest {
         user: DEV_USER.to_owned(),
         ttl: Some("24h".to_owned()),
     };
-    Ok(read::<CreatedSignInLink>(
-        &request_with_retries(control_client, Method::POST, "/v1/sign-in-links", &link).await?,
-    )?
-    .path)
+    let response = with_retries(|| control_client.post("/v1/sign-in-links", &link)).await?;
+    Ok(read::<CreatedSignInLink>(&response)?.path)
 }
 
 /// Prints the console's link, the paths of the logs, and an example command to paste.

@@ -4,7 +4,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use hyper::Method;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query};
 use crate::fleets::{self, FleetCommand};
 use crate::output::{self, Done, Failure};
 use crate::table::{print_table, text};
@@ -75,10 +75,7 @@ pub async fn run(
         DeviceCommand::Rm { fleet, id } => {
             let [fleet, escaped_id] = [fleet, id].map(|text| escape(text.as_bytes()));
             client()?
-                .request(
-                    Method::DELETE,
-                    &format!("/v1/fleets/{fleet}/devices/{escaped_id}"),
-                )
+                .delete(&format!("/v1/fleets/{fleet}/devices/{escaped_id}"))
                 .await?;
             output::note(format_args!("{id} is off the list until its next request"));
             Ok(())
@@ -87,68 +84,54 @@ pub async fn run(
 }
 
 async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
-    let ListArguments {
-        fleet,
-        search,
-        only,
-        within,
-        after,
-        limit,
-    } = arguments;
-    let mut path = format!("/v1/devices?limit={limit}");
-    for (name, value) in [
-        ("fleet", fleet),
-        ("search", search),
-        ("only", only),
-        ("within", within),
-        ("after", after),
-    ] {
-        if let Some(value) = value {
-            path.push_str(&format!("&{name}={}", escape(value.as_bytes())));
+    let limit = arguments.limit.to_string();
+    let query = [
+        ("limit", Some(limit.as_str())),
+        ("fleet", arguments.fleet.as_deref()),
+        ("search", arguments.search.as_deref()),
+        ("only", arguments.only.as_deref()),
+        ("within", arguments.within.as_deref()),
+        ("after", arguments.after.as_deref()),
+    ];
+    let path = with_query("/v1/devices", &query);
+
+    let response = client.request(Method::GET, &path).await?;
+    output::answer(&response, as_json, |list: DeviceList| {
+        let row = |device: DeviceRow| {
+            let alarms = device.error.map_or_else(
+                || device.alarms.join(","),
+                |error| format!("unknown: {error}"),
+            );
+            [
+                device.id,
+                text(device.fleet),
+                device.state.to_string(),
+                text(device.last_contact),
+                alarms,
+            ]
+        };
+        print_table(
+            list.devices,
+            ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"],
+            row,
+            "no device matches",
+        );
+
+        if let Some(next) = list.next {
+            output::note(format_args!("more may follow: --after {next:?}"));
         }
-    }
 
-    output::answer(
-        &client.request(Method::GET, &path).await?,
-        as_json,
-        |list: DeviceList| {
-            let row = |device: DeviceRow| {
-                let alarms = device.error.map_or_else(
-                    || device.alarms.join(","),
-                    |error| format!("unknown: {error}"),
-                );
-                [
-                    device.id,
-                    text(device.fleet),
-                    device.state.to_string(),
-                    text(device.last_contact),
-                    alarms,
-                ]
-            };
-            print_table(
-                list.devices,
-                ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"],
-                row,
-                "no device matches",
-            );
-
-            if let Some(next) = list.next {
-                output::note(format_args!("more may follow: --after {next:?}"));
-            }
-
-            let mut warnings = Vec::from_iter(
-                list.unanswered
-                    .iter()
-                    .map(|it| format!("{} is left out: {}", it.machine, it.why)),
-            );
-            if list.is_truncated {
-                warnings
-                    .push("only the first 1,000 objects of each alarm were searched".to_owned());
-            }
-            if list.counts.is_full {
-                warnings.push("a machine lists no further devices".to_owned());
-            }
-            output::warnings(&warnings);
-        },
-    )
+        let mut warnings = Vec::from_iter(
+            list.unanswered
+                .iter()
+                .map(|it| format!("{} is left out: {}", it.machine, it.why)),
+        );
+        if list.is_truncated {
+            warnings.push("only the first 1,000 objects of each alarm were searched".to_owned());
+        }
+        if list.counts.is_full {
+            warnings.push("a machine lists no further devices".to_owned());
+        }
+        output::warnings(&warnings);
+    })
 }

@@ -110,10 +110,8 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Doctor(options) => doctor::doctor(options, as_json).await,
         Command::Version { sbom, notices } => version(*sbom, *notices, as_json).await,
         Command::Paths(options) => place::paths(options, as_json),
-        Command::Manual => {
-            output::raw(&install::manual()?).map_err(|error| Failure::io("standard output", &error))
-        }
-        Command::Completions { shell } => completions(*shell),
+        Command::Manual => output::print_raw(&install::manual()?),
+        Command::Completions { shell } => output::print_raw(&install::completions(*shell)),
     }
 }
 
@@ -162,20 +160,9 @@ async fn version(sbom: bool, notices: bool, as_json: bool) -> Done {
             legal::notices(TARGET)
         };
         let file = file.ok_or_else(|| Failure::new(Exit::NoInput, legal::MISSING))?;
-        return output::raw(&file).map_err(|error| Failure::io("standard output", &error));
+        return output::print_raw(&file);
     }
 
     status::version(as_json).await;
     Ok(())
-}
-
-fn completions(shell: clap_complete::Shell) -> Done {
-    let mut script = Vec::new();
-    clap_complete::generate(
-        shell,
-        &mut Arguments::without_help(),
-        "ringfort",
-        &mut script,
-    );
-    output::raw(&script).map_err(|error| Failure::io("standard output", &error))
 }

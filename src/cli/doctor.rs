@@ -1,18 +1,17 @@
 //! `ringfort doctor`: asks a running node to check itself, or checks the directory of a stopped
 //! one.
 
-use std::io::BufRead;
 use std::path::Path;
 
 use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Target};
-use crate::output;
+use crate::client::Client;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
 use crate::table::shown;
+use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::doctor::losses::RepairReport;
 use ringfort_diagnostics::doctor::offline::OfflineError;
@@ -45,7 +44,7 @@ pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
     match offline::examine(&data) {
         Ok(examination) => report(&json!(examination), as_json),
         Err(OfflineError::InUse) => {
-            let client = Client::new(Target::Socket(config.control_socket()), None);
+            let client = Client::for_socket(config.control_socket());
             report(&client.request(Method::GET, "/v1/doctor").await?, as_json)
         }
         Err(OfflineError::Failed(message)) => Err(Failure::new(Exit::Io, message)),
@@ -122,17 +121,7 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
         offline::CONFIRMATION
     ));
 
-    let mut line = String::new();
-    std::io::stdin()
-        .lock()
-        .read_line(&mut line)
-        .map_err(|error| Failure::io("standard input", &error))?;
-    if line.trim() != offline::CONFIRMATION {
-        return Err(Failure::new(
-            Exit::Denied,
-            "not confirmed; nothing was changed",
-        ));
-    }
+    prompt::require_typed(offline::CONFIRMATION, "standard input")?;
 
     repair::accept_loss(data, &examination, |report| print_losses(report, as_json))
         .await

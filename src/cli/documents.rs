@@ -6,10 +6,9 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query};
 use crate::output::{Done, Failure};
 use crate::table::{print_table, text};
-use crate::transfer::with_query;
 use crate::{output, secret};
 use ringfort_api::documents::{DocumentReceipt, Documents};
 use ringfort_api::routing::RouteTestResult;
@@ -155,11 +154,7 @@ fn document_path(name: &str) -> String {
 
 pub async fn document(client: &Client, command: &DocumentCommand, as_json: bool) -> Done {
     match command {
-        DocumentCommand::Ls => output::answer(
-            &client.request(Method::GET, "/v1/documents").await?,
-            as_json,
-            print_documents,
-        ),
+        DocumentCommand::Ls => client.show("/v1/documents", as_json, print_documents).await,
         DocumentCommand::Put { name, upload } => {
             put(client, &document_path(name), upload, as_json).await
         }
@@ -206,17 +201,9 @@ pub async fn route(client: &Client, command: &RouteCommand, as_json: bool) -> Do
                 "/v1/routes/try",
                 &[("path", Some(path)), ("at", at.as_deref())],
             );
-            output::answer(
-                &client.request(Method::GET, &path).await?,
-                as_json,
-                print_route_test,
-            )
+            client.show(&path, as_json, print_route_test).await
         }
     }
-}
-
-fn print_raw(bytes: &[u8]) -> Done {
-    output::raw(bytes).map_err(|error| Failure::io("standard output", &error))
 }
 
 async fn send_change(
@@ -288,7 +275,7 @@ async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
         || with_query(path, &[("at", selector.at.as_deref())]),
         |number| format!("{path}/versions/{number}"),
     );
-    let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+    let response = client.send_get(&path).await?;
 
     let version = response
         .header("etag")
@@ -305,7 +292,7 @@ async fn get(client: &Client, path: &str, selector: &VersionSelector) -> Done {
     ];
     notes.into_iter().flatten().for_each(output::note);
 
-    print_raw(&response.bytes().await?)
+    output::print_raw(&response.bytes().await?)
 }
 
 async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json: bool) -> Done {
@@ -314,36 +301,33 @@ async fn versions(client: &Client, path: &str, page: &VersionsArguments, as_json
         &[("before", page.before.as_deref())],
     );
 
-    output::answer(
-        &client.request(Method::GET, &path).await?,
-        as_json,
-        |VersionsView { versions, next }| {
-            let row = |version: VersionView| {
-                let size = if version.removes {
-                    "removes it".to_owned()
-                } else {
-                    units::size(version.bytes)
-                };
-                [
-                    version.version.to_string(),
-                    version.state.to_string(),
-                    version.from,
-                    version.made,
-                    version.author,
-                    size,
-                ]
+    let response = client.request(Method::GET, &path).await?;
+    output::answer(&response, as_json, |VersionsView { versions, next }| {
+        let row = |version: VersionView| {
+            let size = if version.removes {
+                "removes it".to_owned()
+            } else {
+                units::size(version.bytes)
             };
-            print_table(
-                versions,
-                ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
-                row,
-                "there are no such versions",
-            );
-            if let Some(next) = next {
-                output::note(format_args!("older versions: add --before {next}"));
-            }
-        },
-    )
+            [
+                version.version.to_string(),
+                version.state.to_string(),
+                version.from,
+                version.made,
+                version.author,
+                size,
+            ]
+        };
+        print_table(
+            versions,
+            ["VERSION", "STATE", "FROM", "MADE", "BY", "SIZE"],
+            row,
+            "there are no such versions",
+        );
+        if let Some(next) = next {
+            output::note(format_args!("older versions: add --before {next}"));
+        }
+    })
 }
 
 async fn diff(client: &Client, path: &str, pair: &DiffArguments) -> Done {
@@ -351,19 +335,11 @@ async fn diff(client: &Client, path: &str, pair: &DiffArguments) -> Done {
         &format!("{path}/diff"),
         &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())],
     );
-    print_raw(
-        &client
-            .send(Method::GET, &path, &[], full_body(""))
-            .await?
-            .bytes()
-            .await?,
-    )
+    output::print_raw(&client.get_bytes(&path).await?)
 }
 
 async fn cancel(client: &Client, path: &str, number: u64) -> Done {
-    client
-        .request(Method::DELETE, &format!("{path}/versions/{number}"))
-        .await?;
+    client.delete(&format!("{path}/versions/{number}")).await?;
     output::note(format_args!("version {number} is cancelled"));
     Ok(())
 }

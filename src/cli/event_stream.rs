@@ -74,10 +74,7 @@ impl EventStream {
                 name.clone_into(&mut self.name);
             } else if let Some(data) = line.strip_prefix("data: ") {
                 let unreadable = |error| {
-                    Failure::new(
-                        Exit::BadData,
-                        format!("the node sent an event that is no JSON: {error}"),
-                    )
+                    Failure::bad_data(format!("the node sent an event that is no JSON: {error}"))
                 };
                 let data = serde_json::from_str(data).map_err(unreadable)?;
                 self.last_id.clone_from(&self.id);
@@ -107,8 +104,7 @@ impl EventStream {
                 ));
             }
             if self.line.len() > LINE_BYTES_MAX {
-                return Err(Failure::new(
-                    Exit::BadData,
+                return Err(Failure::bad_data(
                     "the node's answer is no stream of events",
                 ));
             }

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use hyper::{Method, StatusCode};
 use serde_json::json;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query, with_segments};
 use crate::files::checked::CheckedReader;
 use crate::kv::quoted;
 use crate::output::{self, Done, Failure};
@@ -92,17 +92,10 @@ pub struct PutArguments {
 
 fn file_api_path(bucket: &str, key: &str) -> Result<String, Failure> {
     if key.is_empty() {
-        return Err(Failure::new(
-            Exit::Usage,
-            "the key is empty; nothing was changed",
-        ));
+        return Err(Failure::usage("the key is empty; nothing was changed"));
     }
 
-    Ok(format!(
-        "/v1/files/{}/{}",
-        escape(bucket.as_bytes()),
-        escape(key.as_bytes())
-    ))
+    Ok(with_segments("/v1/files", &[bucket, key]))
 }
 
 pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done {
@@ -152,21 +145,17 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
 fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
     let to = to.unwrap_or(Path::new("."));
     if to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir() {
-        return Err(Failure::new(
-            Exit::Usage,
-            format!("there is no directory {}; create it first", to.display()),
-        ));
+        return Err(Failure::usage(format!(
+            "there is no directory {}; create it first",
+            to.display()
+        )));
     }
     if !to.is_dir() || to == Path::new("-") {
         return Ok(to.to_owned());
     }
 
-    let no_file_name = || {
-        Failure::new(
-            Exit::Usage,
-            "this key does not end in a file name; name the file to write to",
-        )
-    };
+    let no_file_name =
+        || Failure::usage("this key does not end in a file name; name the file to write to");
     Ok(to.join(Path::new(key).file_name().ok_or_else(no_file_name)?))
 }
 
@@ -180,7 +169,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
         if_match,
         if_absent,
     } = arguments;
-    let path = transfer::with_query(
+    let path = with_query(
         &file_api_path(bucket, key)?,
         &[("sha256", sha256.as_deref())],
     );
@@ -210,19 +199,16 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
             "{} changed during the upload; nothing was stored",
             file.display()
         );
-        return Err(Failure::new(Exit::BadData, message));
+        return Err(Failure::bad_data(message));
     }
 
-    output::answer(
-        &response?.json().await?,
-        as_json,
-        |FileView { size, sha256, .. }| {
-            output::note(format_args!(
-                "stored {}; SHA-256 {sha256}",
-                units::size(size)
-            ));
-        },
-    )
+    let response = response?.json().await?;
+    output::answer(&response, as_json, |FileView { size, sha256, .. }| {
+        output::note(format_args!(
+            "stored {}; SHA-256 {sha256}",
+            units::size(size)
+        ));
+    })
 }
 
 fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {

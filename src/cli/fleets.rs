@@ -15,7 +15,6 @@ use crate::table::{cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::fleets::{BlockedDevices, DeviceDetails, DeviceIds, Fleets};
 use ringfort_apps::devices::DeviceRow;
-use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{size, units, user_file};
 use ringfort_features::fleets::jwt::Factory;
@@ -149,10 +148,7 @@ pub struct DeviceArguments {
 }
 
 fn bad_data(what: impl std::fmt::Display, reason: impl std::fmt::Display) -> Failure {
-    Failure::new(
-        Exit::BadData,
-        format!("{what}: {reason}; nothing was changed"),
-    )
+    Failure::bad_data(format!("{what}: {reason}; nothing was changed"))
 }
 
 impl DeviceArguments {
@@ -233,30 +229,16 @@ pub async fn run(
             output::warnings(&output::read::<FleetView>(&response)?.warnings);
             response
         }
-        FleetCommand::Ls => {
-            return output::answer(
-                &client()?.request(Method::GET, "/v1/fleets").await?,
-                as_json,
-                print_fleets,
-            );
-        }
+        FleetCommand::Ls => return client()?.show("/v1/fleets", as_json, print_fleets).await,
         FleetCommand::Show { name } => {
-            return output::answer(
-                &client()?.request(Method::GET, &path(name)).await?,
-                as_json,
-                print_fleet,
-            );
+            return client()?.show(&path(name), as_json, print_fleet).await;
         }
         FleetCommand::Set(arguments) => {
             return output::answer(&set(&client()?, arguments).await?, as_json, print_fleet);
         }
         FleetCommand::Device { name, id } => {
             let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
-            return output::answer(
-                &client()?.request(Method::GET, &path).await?,
-                as_json,
-                print_device,
-            );
+            return client()?.show(&path, as_json, print_device).await;
         }
         FleetCommand::Block(devices) => block_or_unblock(&client()?, devices, "block").await?,
         FleetCommand::Unblock(devices) => block_or_unblock(&client()?, devices, "unblock").await?,
@@ -268,7 +250,7 @@ pub async fn run(
                 ),
                 name,
             )?;
-            client()?.request(Method::DELETE, &path(name)).await?;
+            client()?.delete(&path(name)).await?;
             output::note(format_args!("fleet {name} is removed"));
             return Ok(());
         }
@@ -391,7 +373,7 @@ fn print_tokens(
             (false, true) => format!("{token}\n"),
             (false, false) => format!("{id}\t{token}\n"),
         };
-        output::raw(line.as_bytes()).map_err(|error| Failure::io("standard output", &error))?;
+        output::print_raw(line.as_bytes())?;
     }
     Ok(())
 }
@@ -408,15 +390,10 @@ async fn block_or_unblock(
         .step_by(IDS_PER_REQUEST)
         .zip(ids.chunks(IDS_PER_REQUEST))
     {
-        let result = client
-            .request_with_body(
-                Method::POST,
-                &format!("{path}/{verb}"),
-                &DeviceIds {
-                    ids: batch.to_vec(),
-                },
-            )
-            .await;
+        let request = DeviceIds {
+            ids: batch.to_vec(),
+        };
+        let result = client.post(&format!("{path}/{verb}"), &request).await;
         if result.is_err() && done > 0 {
             output::note(format_args!(
                 "the first {done} ids are done; the same command continues"

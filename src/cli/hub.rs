@@ -45,11 +45,7 @@ pub enum Offered {
 
 pub async fn run(client: &Client, command: Option<&HubCommand>, as_json: bool) -> Done {
     match command {
-        None | Some(HubCommand::Show) => output::answer(
-            &client.request(Method::GET, "/v1/hub").await?,
-            as_json,
-            print,
-        ),
+        None | Some(HubCommand::Show) => client.show("/v1/hub", as_json, print).await,
         Some(HubCommand::CheckIn) => output::answer(&check_in(client).await?, as_json, print),
         Some(HubCommand::Send(choice)) => send(client, choice).await,
         Some(HubCommand::Decline) => {
@@ -98,15 +94,10 @@ async fn send(client: &Client, choice: &bundle::BundleSelection) -> Done {
     let created = bundle::find_or_create(client, choice).await?;
     bundle::save_pseudonyms(&created, None)?;
 
-    client
-        .request_with_body(
-            Method::POST,
-            &request_path(&request, "send"),
-            &SendBundleRequest {
-                bundle: created.id.clone(),
-            },
-        )
-        .await?;
+    let body = SendBundleRequest {
+        bundle: created.id.clone(),
+    };
+    client.post(&request_path(&request, "send"), &body).await?;
     output::line(format_args!(
         "bundle {} is sent for request {}",
         created.id, request.id
@@ -142,7 +133,7 @@ async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
     }
 
     let response = client
-        .request_with_body(Method::POST, "/v1/hub/offers/release/install", &offer)
+        .post("/v1/hub/offers/release/install", &offer)
         .await?;
     update::follow_to_end(
         client,
@@ -155,20 +146,14 @@ async fn install_release(client: &Client, yes: bool, as_json: bool) -> Done {
 async fn install_app(client: &Client, yes: bool, as_json: bool) -> Done {
     let offer = current_offer(client, OfferKind::App).await?;
     if !yes {
-        let checked: TakenOffer = read(
-            &client
-                .request_with_body(Method::POST, "/v1/hub/offers/app/check", &offer)
-                .await?,
-        )?;
+        let checked: TakenOffer = read(&client.post("/v1/hub/offers/app/check", &offer).await?)?;
         if !as_json && let Some(plan) = checked.plan {
             app::print_plan(plan);
         }
         prompt::confirm("Apply this package?", "yes")?;
     }
 
-    let response = client
-        .request_with_body(Method::POST, "/v1/hub/offers/app/install", &offer)
-        .await?;
+    let response = client.post("/v1/hub/offers/app/install", &offer).await?;
     output::answer(&response, as_json, |TakenOffer { plan, .. }| {
         if let Some(plan) = plan {
             plan.notes.iter().for_each(output::line);

@@ -152,9 +152,7 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             output::answer(&index, as_json, |index| print_indexes(&[index]))?;
         }
         IndexCommand::Rm { bucket, name } => {
-            client
-                .request(Method::DELETE, &path(bucket, Some(name)))
-                .await?;
+            client.delete(&path(bucket, Some(name))).await?;
             output::note(format_args!("index {name} is removed"));
         }
     }

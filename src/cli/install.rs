@@ -93,6 +93,30 @@ struct InstallFile {
     bytes: Vec<u8>,
 }
 
+impl InstallFile {
+    /// A file that every user may read, and that is no program.
+    fn public(path: &'static str, bytes: Vec<u8>) -> Self {
+        Self {
+            path,
+            mode: 0o644,
+            bytes,
+        }
+    }
+}
+
+impl InstallArguments {
+    /// Returns the configuration keys that the options set, with their values.
+    fn given_keys(&self) -> Vec<(&'static str, String)> {
+        let place = RunArguments {
+            listen: self.listen.clone(),
+            name: self.name.clone(),
+            zone: self.zone.clone(),
+            ..RunArguments::default()
+        };
+        place.flags()
+    }
+}
+
 pub async fn install(options: &InstallArguments, global: &Global) -> Done {
     let place = RunArguments {
         join: options.join.clone(),
@@ -215,39 +239,22 @@ fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure
             mode: 0o755,
             bytes: own,
         },
-        InstallFile {
-            path: UNIT,
-            mode: 0o644,
-            bytes: unit(&listen).into_bytes(),
-        },
-        InstallFile {
-            path: MANUAL,
-            mode: 0o644,
-            bytes: manual()?,
-        },
+        InstallFile::public(UNIT, unit(&listen).into_bytes()),
+        InstallFile::public(MANUAL, manual()?),
     ];
     for (path, unit) in UPDATE_UNITS {
-        files.push(InstallFile {
-            path,
-            mode: 0o644,
-            bytes: unit.into(),
-        });
+        files.push(InstallFile::public(path, unit.into()));
     }
     for (shell, path) in SHELLS {
-        files.push(InstallFile {
-            path,
-            mode: 0o644,
-            bytes: completions(shell),
-        });
+        files.push(InstallFile::public(path, completions(shell)));
     }
 
     if !is_configured {
-        files.push(InstallFile {
-            path: config::DEFAULT_FILE,
-            mode: 0o644,
-            bytes: configuration(options)?.into_bytes(),
-        });
-    } else if !options.listen.is_empty() || options.name.is_some() || options.zone.is_some() {
+        files.push(InstallFile::public(
+            config::DEFAULT_FILE,
+            configuration(options)?.into_bytes(),
+        ));
+    } else if !options.given_keys().is_empty() {
         output::note(format_args!(
             "{} exists and stays as it is; write --listen, --name and --zone there",
             file.display()
@@ -281,20 +288,10 @@ fn is_privileged_port(url: &str) -> bool {
 
 /// Returns the text of the configuration file, after validating the options as the node would.
 fn configuration(options: &InstallArguments) -> Result<String, Failure> {
-    let listen = if options.listen.is_empty() {
-        EVERYWHERE.to_owned()
-    } else {
-        options.listen.join(",")
-    };
-    let given = [
-        ("listen", Some(&listen)),
-        ("name", options.name.as_ref()),
-        ("zone", options.zone.as_ref()),
-    ];
-    let given: Vec<(&'static str, String)> = given
-        .into_iter()
-        .filter_map(|(key, value)| Some((key, value?.clone())))
-        .collect();
+    let mut given = options.given_keys();
+    if options.listen.is_empty() {
+        given.insert(0, ("listen", EVERYWHERE.to_owned()));
+    }
 
     Config::load(None, std::iter::empty(), &given)
         .map_err(|error| Failure::new(Exit::Config, format!("{error}; nothing was installed")))?;
@@ -305,7 +302,7 @@ fn configuration(options: &InstallArguments) -> Result<String, Failure> {
     Ok(include_str!("../../installer/ringfort.toml").to_owned() + &lines.collect::<String>())
 }
 
-fn completions(shell: clap_complete::Shell) -> Vec<u8> {
+pub(crate) fn completions(shell: clap_complete::Shell) -> Vec<u8> {
     let mut script = Vec::new();
     clap_complete::generate(
         shell,
@@ -380,26 +377,14 @@ fn write_and_record(files: &[InstallFile]) -> Result<bool, Failure> {
     let mut created: Vec<PathBuf> = listed.lines().map(PathBuf::from).collect();
     let has_changed = write_each(files, &mut created)?;
 
-    let list = InstallFile {
-        path: LIST,
-        mode: 0o644,
-        bytes: Vec::new(),
-    };
     record_created(Path::new(LIST), &mut created);
     let lines: String = created
         .iter()
         .map(|path| format!("{}\n", path.display()))
         .collect();
 
-    write(
-        Path::new(LIST),
-        &InstallFile {
-            bytes: lines.into_bytes(),
-            ..list
-        },
-        &mut created,
-    )
-    .map_err(|error| Failure::io(LIST, &error))?;
+    let list = InstallFile::public(LIST, lines.into_bytes());
+    write(Path::new(LIST), &list, &mut created).map_err(|error| Failure::io(LIST, &error))?;
     Ok(has_changed)
 }
 
@@ -501,11 +486,7 @@ fn service_log_tail() -> String {
 /// Restores the previous configuration and restarts the service, because a machine that served
 /// before a failed join must keep serving.
 fn restart_with_previous_config(previous_config: Option<Vec<u8>>, details: &str) -> Failure {
-    let before = previous_config.map(|bytes| InstallFile {
-        path: config::DEFAULT_FILE,
-        mode: 0o644,
-        bytes,
-    });
+    let before = previous_config.map(|bytes| InstallFile::public(config::DEFAULT_FILE, bytes));
 
     let started = write_each(before.as_slice(), &mut Vec::new())
         .and_then(|_| systemctl(&["restart", "ringfort"]));
@@ -558,12 +539,9 @@ mod tests {
     fn options(listen: &[&str], name: Option<&str>) -> InstallArguments {
         let listen = listen.iter().map(|url| (*url).to_owned()).collect();
         InstallArguments {
-            may_call: Vec::new(),
             listen,
-            join: None,
             name: name.map(ToOwned::to_owned),
-            zone: None,
-            dry_run: false,
+            ..InstallArguments::default()
         }
     }
 
@@ -598,11 +576,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("share/man/ringfort.1");
         fs::create_dir(dir.path().join("share")).unwrap();
-        let file = InstallFile {
-            path: "",
-            mode: 0o644,
-            bytes: b"1".to_vec(),
-        };
+        let file = InstallFile::public("", b"1".to_vec());
         let mut created = Vec::new();
         assert!(write(&path, &file, &mut created).unwrap());
         assert_eq!(created, [dir.path().join("share/man"), path.clone()]);
@@ -610,17 +584,8 @@ mod tests {
             !write(&path, &file, &mut created).unwrap(),
             "it is the same"
         );
-        assert!(
-            write(
-                &path,
-                &InstallFile {
-                    bytes: b"2".to_vec(),
-                    ..file
-                },
-                &mut created
-            )
-            .unwrap()
-        );
+        let changed = InstallFile::public("", b"2".to_vec());
+        assert!(write(&path, &changed, &mut created).unwrap());
         assert_eq!(
             (created.len(), fs::read(&path).unwrap()),
             (2, b"2".to_vec())

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use hyper::Method;
 use serde_json::json;
 
 use crate::client::Client;
@@ -11,7 +10,6 @@ use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
 use crate::{cluster, output};
 use ringfort_api::cluster::{CreateInviteRequest, Invites};
-use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_cluster::join::Invitation;
 
@@ -59,18 +57,11 @@ struct CreateArguments {
 pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
     match &arguments.command {
         None => create(client, &arguments.options, as_json).await,
-        Some(InviteCommand::Create(_)) if arguments.options != CreateArguments::default() => {
-            Err(Failure::new(
-                Exit::Usage,
-                "write the options after `create`; nothing was changed",
-            ))
-        }
-        Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
-        Some(InviteCommand::Ls) => output::answer(
-            &client.request(Method::GET, "/v1/invites").await?,
-            as_json,
-            print_invites,
+        Some(InviteCommand::Create(_)) if arguments.options != CreateArguments::default() => Err(
+            Failure::usage("write the options after `create`; nothing was changed"),
         ),
+        Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
+        Some(InviteCommand::Ls) => client.show("/v1/invites", as_json, print_invites).await,
         Some(InviteCommand::Show { id }) => {
             let Invites { invites } = client.get("/v1/invites").await?;
             let invite = invites
@@ -84,9 +75,7 @@ pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) ->
             })
         }
         Some(InviteCommand::Rm { id }) => {
-            client
-                .request(Method::DELETE, &format!("/v1/invites/{id}"))
-                .await?;
+            client.delete(&format!("/v1/invites/{id}")).await?;
             output::note(format_args!("invite {id} is removed"));
             Ok(())
         }
@@ -105,11 +94,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
         replaces: None,
         gone_for_good: false,
     };
-    let invitation: Invitation = read(
-        &client
-            .request_with_body(Method::POST, "/v1/invites", &request)
-            .await?,
-    )?;
+    let invitation: Invitation = read(&client.post("/v1/invites", &request).await?)?;
 
     let Some(path) = &arguments.save else {
         cluster::show_invite(invitation, as_json);

@@ -7,7 +7,7 @@ use hyper::{Method, StatusCode};
 use ringfort_proto::kv::embed;
 use serde_json::Value;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query, with_segments};
 use crate::kv::fields::FieldCommand;
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
@@ -118,11 +118,7 @@ fn content_type_of<'t>(value: &[u8], named: Option<&'t str>) -> &'t str {
 }
 
 pub(crate) fn path(bucket: &str, key: &str) -> String {
-    format!(
-        "/v1/kv/{}/{}",
-        escape(bucket.as_bytes()),
-        escape(key.as_bytes())
-    )
+    with_segments("/v1/kv", &[bucket, key])
 }
 
 pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
@@ -135,15 +131,8 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             content_type,
             ttl,
         } => {
-            let ttl = ttl
-                .as_ref()
-                .map(|ttl| format!("&ttl={}", escape(ttl.as_bytes())))
-                .unwrap_or_default();
-            let path = format!(
-                "/v1/kv/{}?prefix={}{ttl}",
-                escape(bucket.as_bytes()),
-                escape(prefix.as_bytes())
-            );
+            let query = [("prefix", Some(prefix.as_str())), ("ttl", ttl.as_deref())];
+            let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
             let value = given(value.as_deref())?;
             let headers = [(
                 "content-type",
@@ -226,9 +215,7 @@ pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
 }
 
 async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
-    let response = client
-        .send(Method::GET, &path(bucket, key), &[], full_body(""))
-        .await?;
+    let response = client.send_get(&path(bucket, key)).await?;
 
     let has_siblings = response.head.status == StatusCode::MULTIPLE_CHOICES;
     let etag = if with_etag {
@@ -244,7 +231,7 @@ async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done 
     if let Some(etag) = etag {
         output::line(etag);
     }
-    output::raw(&bytes).map_err(|error| Failure::io("standard output", &error))?;
+    output::print_raw(&bytes)?;
 
     if let Some(fields) = unavailable {
         return Err(Failure::new(

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::output::Failure;
-use ringfort_base::exit::Exit;
 
 pub mod admin;
 mod alarms;
@@ -127,10 +126,9 @@ impl Global {
     pub fn check(&self) -> Result<(), Failure> {
         let refuse = |flag: &str, instead: &str| {
             let reason = "a secret on a command line can be read by every process of this machine";
-            Err(Failure::new(
-                Exit::Usage,
-                format!("{flag}: {reason}; {instead}; nothing was sent"),
-            ))
+            Err(Failure::usage(format!(
+                "{flag}: {reason}; {instead}; nothing was sent"
+            )))
         };
 
         if self.refused_token.is_some() {

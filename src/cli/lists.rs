@@ -1,16 +1,14 @@
 //! `ringfort kv ls` and `ringfort kv find`.
 
 use clap::Args;
-use hyper::Method;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_observe::logline::text::one_line;
 use serde_json::value::RawValue;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query, with_segments};
 use crate::output::{self, Done, Failure};
 use ringfort_api::batch::EncodedValue;
 use ringfort_api::lists::{ListPage, ListRow};
-use ringfort_net::client::full_body;
 
 #[derive(Args, Debug)]
 pub struct ListArguments {
@@ -92,32 +90,21 @@ async fn list(
     } = arguments;
 
     let flag = |is_on: &bool| is_on.then_some("true");
-    let all = [
+    let query = [
+        ("prefix", Some(prefix.as_str())),
         ("from", from.as_deref()),
         ("before", before.as_deref()),
         ("reverse", flag(reverse)),
         ("values", flag(values)),
     ];
-    let given = all
-        .iter()
-        .chain(extra_parameters)
-        .filter_map(|(name, text)| Some(format!("&{name}={}", escape((*text)?.as_bytes()))));
-    let path = format!(
-        "/v1/kv/{}?prefix={}{}",
-        escape(bucket.as_bytes()),
-        escape(prefix.as_bytes()),
-        given.collect::<String>()
-    );
+    let query = [query.as_slice(), extra_parameters].concat();
+    let path = with_query(&with_segments("/v1/kv", &[bucket]), &query);
 
     let mut after = String::new();
     let mut remaining = limit.unwrap_or(usize::MAX);
     while remaining > 0 {
         let path = format!("{path}&limit={}{after}", remaining.min(LIST_PAGE_MAX));
-        let bytes = client
-            .send(Method::GET, &path, &[], full_body(""))
-            .await?
-            .bytes()
-            .await?;
+        let bytes = client.get_bytes(&path).await?;
         let page: ListPage<&RawValue> = serde_json::from_slice(&bytes)
             .map_err(|error| Failure::io("the list", &error.into()))?;
 

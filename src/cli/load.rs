@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use hyper::StatusCode;
 use hyper::body::Bytes;
-use hyper::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use ringfort_base::{codec, open_files, rng, time};
 use serde_json::{Value, json};
@@ -21,7 +21,6 @@ use ringfort_api::bucket::{BucketView, PutBucketRequest};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::{OWNER_CONNECTIONS_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::ProblemDocument;
-use ringfort_net::client::full_body;
 
 mod fill;
 mod fleet;
@@ -98,10 +97,7 @@ impl LoadArguments {
     /// Checks the limits of the options before anything is sent.
     fn check(&self, target: &Target) -> Done {
         let bad = |what: &str, max: usize| {
-            Failure::new(
-                Exit::Usage,
-                format!("{what} may be 1 to {max}; nothing was sent"),
-            )
+            Failure::usage(format!("{what} may be 1 to {max}; nothing was sent"))
         };
 
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
@@ -121,7 +117,7 @@ impl LoadArguments {
                 "the control socket takes {OWNER_CONNECTIONS_MAX} connections, with those of --waiting; use --url for more; \
                  nothing was sent"
             );
-            return Err(Failure::new(Exit::Usage, why));
+            return Err(Failure::usage(why));
         }
         Ok(())
     }
@@ -263,18 +259,14 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
 /// device's token is sufficient.
 async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
-    let response = client
-        .send(Method::GET, &bucket_path, &[], full_body(""))
-        .await?;
+    let response = client.send_get(&bucket_path).await?;
     match response.head.status {
         StatusCode::NOT_FOUND => {
             let lww = PutBucketRequest {
                 kind: Some("lww".to_owned()),
                 ..PutBucketRequest::default()
             };
-            client
-                .request_with_body(Method::PUT, &bucket_path, &lww)
-                .await?;
+            client.put(&bucket_path, &lww).await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
         }
@@ -282,7 +274,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
         // bucket exists.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
-            let mut first = client.send(Method::GET, &path, &[], full_body("")).await?;
+            let mut first = client.send_get(&path).await?;
             let mut body = Vec::new();
             while let Some(piece) = first.read_chunk().await? {
                 body.extend_from_slice(&piece);
@@ -305,7 +297,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
                      --bucket; a missing one is created"
                 );
-                return Err(Failure::new(Exit::Usage, message));
+                return Err(Failure::usage(message));
             }
             output::note(format_args!(
                 "bucket {bucket} is there already; its keys device-… are overwritten"

@@ -2,10 +2,9 @@
 //! changes the log level for a limited time.
 
 use clap::Args;
-use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, with_query};
 use crate::event_stream::EventStream;
 use crate::output;
 use crate::output::{Done, Failure, read};
@@ -67,20 +66,18 @@ pub struct LogLevelArguments {
 /// # Errors
 /// Fails if a request fails. With `--follow`, a connection that breaks later is reopened.
 pub async fn logs(client: &Client, arguments: &LogsArguments, as_json: bool) -> Done {
-    let mut query = vec![format!("limit={}", arguments.lines)];
-    let named = [
-        ("node", Some(&arguments.node)),
-        ("level", arguments.level.as_ref()),
-        ("target", arguments.target.as_ref()),
-        ("since", arguments.since.as_ref()),
-        ("until", arguments.until.as_ref()),
-        ("regex", arguments.grep.as_ref()),
-        ("text", arguments.text.as_ref()),
+    let limit = arguments.lines.to_string();
+    let query = [
+        ("limit", Some(limit.as_str())),
+        ("node", Some(arguments.node.as_str())),
+        ("level", arguments.level.as_deref()),
+        ("target", arguments.target.as_deref()),
+        ("since", arguments.since.as_deref()),
+        ("until", arguments.until.as_deref()),
+        ("regex", arguments.grep.as_deref()),
+        ("text", arguments.text.as_deref()),
     ];
-    query.extend(named.iter().filter_map(|(name, value)| {
-        Some(format!("{name}={}", escape(value.as_ref()?.as_bytes())))
-    }));
-    let path = format!("/v1/logs?{}", query.join("&"));
+    let path = with_query("/v1/logs", &query);
 
     let page: LogPage = client.get(&path).await?;
     page.silent.iter().for_each(warn_of_unresponsive_node);
@@ -144,7 +141,7 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
     let Some((target, level)) = arguments.change.split_once('=') else {
         let message =
             "write it as TARGET=LEVEL, such as ringfort::store=debug; nothing was changed";
-        return Err(Failure::new(Exit::Usage, message));
+        return Err(Failure::usage(message));
     };
 
     let node = Some(json!(arguments.node));
@@ -154,9 +151,7 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         lasts: arguments.lasts.clone(),
         node,
     };
-    let response = client
-        .request_with_body(Method::POST, "/v1/log-level", &request)
-        .await?;
+    let response = client.post("/v1/log-level", &request).await?;
 
     if as_json {
         output::json(&response);

@@ -39,7 +39,7 @@ pub enum CertificateCommand {
 
 pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
     let CertificateCommand::Set { certificate, key } = command else {
-        client.request(Method::DELETE, "/v1/certificate").await?;
+        client.delete("/v1/certificate").await?;
         output::note("new connections are shown the certificate that the cluster issues");
         return Ok(());
     };
@@ -54,9 +54,7 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         key: key.as_deref().map(read).transpose()?.unwrap_or_default(),
     };
 
-    let response = client
-        .request_with_body(Method::PUT, "/v1/certificate", &files)
-        .await?;
+    let response = client.put("/v1/certificate", &files).await?;
     if as_json {
         output::json(&response)
     } else {

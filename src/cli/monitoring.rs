@@ -37,179 +37,167 @@ pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) ->
 }
 
 async fn outcomes(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::GET, "/v1/outcomes").await?,
-        as_json,
-        |view: OutcomesView| {
-            for change in &view.changes {
-                output::line(format_args!(
-                    "Since about {}: {}",
-                    cell(&change.since),
-                    cell(&change.headline())
-                ));
-                change
-                    .errors
-                    .iter()
-                    .chain(&change.effects)
-                    .chain(&change.beside)
-                    .chain(&change.linked)
-                    .chain([&change.to_do])
-                    .filter(|text| !text.is_empty())
-                    .for_each(|text| output::line(format_args!("  {}", cell(text))));
-                for event in &change.shortly_before {
-                    output::line(format_args!("  Shortly before, {}", cell(event)));
-                }
+    let response = client.request(Method::GET, "/v1/outcomes").await?;
+    output::answer(&response, as_json, |view: OutcomesView| {
+        for change in &view.changes {
+            output::line(format_args!(
+                "Since about {}: {}",
+                cell(&change.since),
+                cell(&change.headline())
+            ));
+            change
+                .errors
+                .iter()
+                .chain(&change.effects)
+                .chain(&change.beside)
+                .chain(&change.linked)
+                .chain([&change.to_do])
+                .filter(|text| !text.is_empty())
+                .for_each(|text| output::line(format_args!("  {}", cell(text))));
+            for event in &change.shortly_before {
+                output::line(format_args!("  Shortly before, {}", cell(event)));
             }
+        }
 
-            match (view.changes.is_empty(), view.caveat.as_str()) {
-                (true, _) => output::line(format_args!("There is no lasting change.")),
-                (false, "") => {}
-                (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
-            }
+        match (view.changes.is_empty(), view.caveat.as_str()) {
+            (true, _) => output::line(format_args!("There is no lasting change.")),
+            (false, "") => {}
+            (false, caveat) => output::line(format_args!("Not known: {}", cell(caveat))),
+        }
 
-            output::line(format_args!(""));
-            let row = |series: SeriesView| {
-                let [minute, hour, day] = [series.last_minute, series.last_hour, series.last_day]
-                    .map(|mean| series.describe(mean));
-                [minute, hour, day, series.mean_time(), series.text]
-            };
-            print_table(
-                view.series,
-                ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"],
-                row,
-                "nothing is counted yet",
-            );
-            note_unanswered(&view.unanswered);
-        },
-    )
+        output::line(format_args!(""));
+        let row = |series: SeriesView| {
+            let [minute, hour, day] = [series.last_minute, series.last_hour, series.last_day]
+                .map(|mean| series.describe(mean));
+            [minute, hour, day, series.mean_time(), series.text]
+        };
+        print_table(
+            view.series,
+            ["LAST MINUTE", "HOUR", "DAY", "TIME", "WHAT"],
+            row,
+            "nothing is counted yet",
+        );
+        note_unanswered(&view.unanswered);
+    })
 }
 
 async fn requests(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::GET, "/v1/requests").await?,
-        as_json,
-        |view: LoadView| {
-            let slow = |request: SlowRequest| {
-                let [all, slot, body, work] = [
-                    request.time_us,
-                    request.admission_us,
-                    request.body_us,
-                    request.work_us,
-                ]
-                .map(latency);
-                [
-                    all,
-                    slot,
-                    body,
-                    work,
-                    request.at,
-                    request.machine,
-                    request.series.subject(),
-                    request.series.result,
-                ]
-            };
-            let head = [
-                "TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT",
-            ];
-            print_table(view.slowest, head, slow, "no recent request took 10 ms");
+    let response = client.request(Method::GET, "/v1/requests").await?;
+    output::answer(&response, as_json, |view: LoadView| {
+        let slow = |request: SlowRequest| {
+            let [all, slot, body, work] = [
+                request.time_us,
+                request.admission_us,
+                request.body_us,
+                request.work_us,
+            ]
+            .map(latency);
+            [
+                all,
+                slot,
+                body,
+                work,
+                request.at,
+                request.machine,
+                request.series.subject(),
+                request.series.result,
+            ]
+        };
+        let head = [
+            "TOOK", "SLOT", "BODY", "WORK", "AT", "MACHINE", "KIND", "RESULT",
+        ];
+        print_table(view.slowest, head, slow, "no recent request took 10 ms");
 
-            output::line(format_args!(""));
-            let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
-            print_table(
-                view.busiest,
-                ["REQUESTS", "BUCKET", "KEY", "HASH"],
-                key,
-                "no key stands out",
-            );
+        output::line(format_args!(""));
+        let key = |it: KeyView| [it.requests.to_string(), it.bucket, text(it.key), it.hash];
+        print_table(
+            view.busiest,
+            ["REQUESTS", "BUCKET", "KEY", "HASH"],
+            key,
+            "no key stands out",
+        );
 
-            output::line(format_args!(""));
-            let pool = |pool: PoolView| {
-                [
-                    pool.machine,
-                    pool.what,
-                    pool.used.to_string(),
-                    pool.limit.to_string(),
-                ]
-            };
-            print_table(
-                view.pools,
-                ["MACHINE", "POOL", "USED", "LIMIT"],
-                pool,
-                "no machine has answered",
-            );
-            note_unanswered(&view.unanswered);
-        },
-    )
+        output::line(format_args!(""));
+        let pool = |pool: PoolView| {
+            [
+                pool.machine,
+                pool.what,
+                pool.used.to_string(),
+                pool.limit.to_string(),
+            ]
+        };
+        print_table(
+            view.pools,
+            ["MACHINE", "POOL", "USED", "LIMIT"],
+            pool,
+            "no machine has answered",
+        );
+        note_unanswered(&view.unanswered);
+    })
 }
 
 async fn refused(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::GET, "/v1/refused").await?,
-        as_json,
-        |view: RefusalsView| {
-            let row = |refusal: RefusalView| {
-                let token = refusal.token_label();
-                let state = if refusal.keeps_failing {
-                    "keeps failing"
-                } else {
-                    ""
-                }
-                .to_owned();
-                [
-                    refusal.code,
-                    token,
-                    text(refusal.bucket),
-                    refusal.count.to_string(),
-                    refusal.first,
-                    refusal.last,
-                    text(refusal.from),
-                    state,
-                    text(refusal.reason),
-                ]
-            };
+    let response = client.request(Method::GET, "/v1/refused").await?;
+    output::answer(&response, as_json, |view: RefusalsView| {
+        let row = |refusal: RefusalView| {
+            let token = refusal.token_label();
+            let state = if refusal.keeps_failing {
+                "keeps failing"
+            } else {
+                ""
+            }
+            .to_owned();
+            [
+                refusal.code,
+                token,
+                text(refusal.bucket),
+                refusal.count.to_string(),
+                refusal.first,
+                refusal.last,
+                text(refusal.from),
+                state,
+                text(refusal.reason),
+            ]
+        };
 
-            let head = [
-                "CODE",
-                "TOKEN",
-                "BUCKET",
-                "COUNT",
-                "FIRST",
-                "LAST",
-                "LAST FROM",
-                "STATE",
-                "REASON",
-            ];
-            print_table(
-                view.refused,
-                head,
-                row,
-                "no request was refused since the machines started",
-            );
-            note_unanswered(&view.unanswered);
-        },
-    )
+        let head = [
+            "CODE",
+            "TOKEN",
+            "BUCKET",
+            "COUNT",
+            "FIRST",
+            "LAST",
+            "LAST FROM",
+            "STATE",
+            "REASON",
+        ];
+        print_table(
+            view.refused,
+            head,
+            row,
+            "no request was refused since the machines started",
+        );
+        note_unanswered(&view.unanswered);
+    })
 }
 
 async fn availability(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::GET, "/v1/availability").await?,
-        as_json,
-        |view: AvailabilityView| {
-            let AvailabilityView { percent, since, .. } = view;
-            output::line(format_args!(
-                "All data could be read and written {percent} % of the time since {since}."
-            ));
+    let response = client.request(Method::GET, "/v1/availability").await?;
+    output::answer(&response, as_json, |view: AvailabilityView| {
+        let AvailabilityView { percent, since, .. } = view;
+        output::line(format_args!(
+            "All data could be read and written {percent} % of the time since {since}."
+        ));
 
-            let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
-            print_table(
-                view.outages,
-                ["OUTAGE AT", "FOR", "CAUSE"],
-                row,
-                "there was no outage",
-            );
-            note_unanswered(&view.unanswered);
-        },
-    )
+        let row = |it: OutageView| [it.at, lasting(it.seconds * 1000), it.cause];
+        print_table(
+            view.outages,
+            ["OUTAGE AT", "FOR", "CAUSE"],
+            row,
+            "there was no outage",
+        );
+        note_unanswered(&view.unanswered);
+    })
 }
 
 /// Notes each machine that is missing from a result, with the reason.

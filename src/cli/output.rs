@@ -31,6 +31,16 @@ impl Failure {
         }
     }
 
+    /// A mistake in the command line.
+    pub(crate) fn usage(message: impl std::fmt::Display) -> Self {
+        Self::new(Exit::Usage, message)
+    }
+
+    /// An input or a response that cannot be used.
+    pub(crate) fn bad_data(message: impl std::fmt::Display) -> Self {
+        Self::new(Exit::BadData, message)
+    }
+
     pub fn has_code(&self, code: &str) -> bool {
         self.code.as_deref() == Some(code)
     }
@@ -73,11 +83,16 @@ pub fn json(document: &Value) {
 /// Deserializes a response into the type from which the node serialized it.
 pub fn read<T: DeserializeOwned>(response: &Value) -> Result<T, Failure> {
     T::deserialize(response).map_err(|error| {
-        Failure::new(
-            Exit::BadData,
-            format!("the answer is not understood: {error}; use the command of the node's release"),
-        )
+        Failure::bad_data(format!(
+            "the answer is not understood: {error}; use the command of the node's release"
+        ))
     })
+}
+
+/// Deserializes a body directly, for content that a [`Value`] would change or reject.
+pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(body)
+        .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }
 
 /// Prints a response with `print`. With `--json` it is printed unchanged, including fields that
@@ -104,6 +119,19 @@ pub fn raw(bytes: &[u8]) -> std::io::Result<()> {
         out.write_all(bytes)?;
     }
     out.flush()
+}
+
+/// Like [`raw`], for a command that fails if its result cannot be written.
+pub(crate) fn print_raw(bytes: &[u8]) -> Done {
+    raw(bytes).map_err(|error| Failure::io("standard output", &error))
+}
+
+/// Prints a heading and its indented lines, unless there are none.
+pub(crate) fn section(heading: &str, lines: impl IntoIterator<Item = String>) {
+    let lines = Vec::from_iter(lines);
+    if !lines.is_empty() {
+        line(format_args!("\n{heading}\n  {}", lines.join("\n  ")));
+    }
 }
 
 /// Prints a line of progress or advice to standard error.

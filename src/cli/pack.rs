@@ -17,7 +17,6 @@ use crate::output::{self, Done, Failure};
 use ringfort_apps::manifest::{self, Manifest};
 use ringfort_apps::package::{self, CODE_FILE, Entries, Package, SOURCE_MAP_FILE, TrustPolicy};
 use ringfort_apps::setup;
-use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 use ringfort_proto::hub;
@@ -38,10 +37,6 @@ const ESBUILD_OPTIONS: [&str; 10] = [
 ];
 const INLINE_SOURCE_MAP_PREFIX: &str = "\n//# sourceMappingURL=data:application/json";
 
-fn bad_data(reason: impl std::fmt::Display) -> Failure {
-    Failure::new(Exit::BadData, reason)
-}
-
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     user_file::read(path).map_err(|error| Failure::io(path.display(), &error))
 }
@@ -51,7 +46,7 @@ pub(crate) fn keygen(private: &Path, public: &Path) -> Done {
         .into_iter()
         .find(|file| file.is_file() || private == public)
     {
-        return Err(bad_data(format!(
+        return Err(Failure::bad_data(format!(
             "{}: name two files that do not exist yet",
             existing.display()
         )));
@@ -82,7 +77,7 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
         || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
     let key = parse_signing_key(&bytes).ok().or_else(as_text);
     key.ok_or_else(|| {
-        bad_data(format!(
+        Failure::bad_data(format!(
             "{} is no private key of `ringfort app keygen`",
             file.display()
         ))
@@ -99,9 +94,13 @@ pub(crate) async fn write(
     if package.manifest.leaves_staff_paths_open() {
         let reason = "this app has pages and fleets, so name the paths that devices may call, such as \
                    `devices = [\"/app/readings\"]`; all others are then for staff";
-        return Err(bad_data(package.manifest.error_at(&["web"], reason)));
+        return Err(Failure::bad_data(
+            package.manifest.error_at(&["web"], reason),
+        ));
     }
-    host::try_loading(&package).await.map_err(bad_data)?;
+    host::try_loading(&package)
+        .await
+        .map_err(Failure::bad_data)?;
 
     let Manifest { name, version, .. } = &package.manifest;
     if !hub::version::has_order(version) {
@@ -137,14 +136,15 @@ pub(crate) async fn write(
 
 /// Builds the package. Fails if every cluster would refuse its manifest.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
+    let manifest =
+        Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
     let mut entries = match manifest
         .main
         .as_deref()
         .or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE))
     {
         Some(main) => build_code_entries(dir, main, |reason| {
-            bad_data(manifest.error_at(&["main"], reason))
+            Failure::bad_data(manifest.error_at(&["main"], reason))
         })?,
         None if manifest.web.is_some() => Entries::new(),
         None => {
@@ -158,7 +158,7 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
     if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
         entries.extend(
             pages::read(dir, web_dir)
-                .map_err(|reason| bad_data(manifest.error_at(&["web", "dir"], reason)))?,
+                .map_err(|reason| Failure::bad_data(manifest.error_at(&["web", "dir"], reason)))?,
         );
     }
     if let Some(web) = &manifest.web {
@@ -172,8 +172,11 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
 
 /// Builds the app's package with a test file as its code.
 pub(crate) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
-    let code = build_code_entries(dir, file, |reason| bad_data(format!("{file}: {reason}")))?;
+    let manifest =
+        Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(Failure::bad_data)?;
+    let code = build_code_entries(dir, file, |reason| {
+        Failure::bad_data(format!("{file}: {reason}"))
+    })?;
     Ok(assemble(dir, &manifest, code, None)?.with_source_name(file))
 }
 
@@ -188,7 +191,7 @@ fn assemble(
         entries.insert(
             package::archive_path(file),
             read(&dir.join(file))
-                .map_err(|reason| bad_data(manifest.error_at(&path, reason.message)))?,
+                .map_err(|reason| Failure::bad_data(manifest.error_at(&path, reason.message)))?,
         );
     }
 
@@ -200,8 +203,8 @@ fn assemble(
             allows_unsigned: true,
         },
     )
-    .map_err(bad_data)?;
-    setup::check(&package).map_err(bad_data)?;
+    .map_err(Failure::bad_data)?;
+    setup::check(&package).map_err(Failure::bad_data)?;
     Ok(package)
 }
 
@@ -250,7 +253,7 @@ fn build_code_entries(
     let code = match find_esbuild(&absolute_dir) {
         Some(esbuild) => bundle(&esbuild, dir, main)?,
         None if main.ends_with(".js") || main.ends_with(".mjs") => {
-            manifest::decode_text(main, &main_bytes).map_err(bad_data)?
+            manifest::decode_text(main, &main_bytes).map_err(Failure::bad_data)?
         }
         None => {
             return Err(to_failure(
@@ -299,12 +302,13 @@ fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
                 line
             }
         });
-        return Err(bad_data(format!(
+        return Err(Failure::bad_data(format!(
             "esbuild failed:\n{}",
             Vec::from_iter(lines).join("\n")
         )));
     }
 
     stderr.lines().for_each(output::note);
-    String::from_utf8(result.stdout).map_err(|_binary| bad_data("esbuild wrote no UTF-8 text"))
+    String::from_utf8(result.stdout)
+        .map_err(|_binary| Failure::bad_data("esbuild wrote no UTF-8 text"))
 }

@@ -10,6 +10,7 @@ use serde_json::json;
 use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure};
+use crate::table::print_fields;
 use ringfort_admin::access::certificate;
 use ringfort_admin::access::certificate::Files;
 use ringfort_base::exit::Exit;
@@ -76,9 +77,9 @@ impl RunArguments {
         };
 
         let token = JoinToken::parse(&text);
-        token.map(Some).map_err(|error| {
-            Failure::new(Exit::Usage, format!("--join: {error}; nothing was started"))
-        })
+        token
+            .map(Some)
+            .map_err(|error| Failure::usage(format!("--join: {error}; nothing was started")))
     }
 
     /// Loads the configuration, and overrides it with these flags.
@@ -137,30 +138,23 @@ impl RunArguments {
         lenient::data(self.config.as_deref(), std::env::vars_os(), &self.flags())
     }
 
-    fn flags(&self) -> Vec<(&'static str, String)> {
-        let mut flags = Vec::new();
-        if let Some(data) = &self.data {
-            flags.push(("data", data.display().to_string()));
-        }
-        if !self.listen.is_empty() {
-            flags.push(("listen", self.listen.join(",")));
-        }
-        if let Some(name) = &self.name {
-            flags.push(("name", name.clone()));
-        }
-        if let Some(address) = &self.peer_listen {
-            flags.push(("peer_listen", address.clone()));
-        }
-        if !self.advertise.is_empty() {
-            flags.push(("advertise", self.advertise.join(",")));
-        }
-        if let Some(zone) = &self.zone {
-            flags.push(("zone", zone.clone()));
-        }
-        if let Some(weight) = self.weight {
-            flags.push(("weight", weight.to_string()));
-        }
+    /// Returns the configuration keys that these flags set, with their values.
+    pub(crate) fn flags(&self) -> Vec<(&'static str, String)> {
+        let list = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
+        let data = self.data.as_ref().map(|data| data.display().to_string());
+        let flags = [
+            ("data", data),
+            ("listen", list(&self.listen)),
+            ("name", self.name.clone()),
+            ("peer_listen", self.peer_listen.clone()),
+            ("advertise", list(&self.advertise)),
+            ("zone", self.zone.clone()),
+            ("weight", self.weight.map(|weight| weight.to_string())),
+        ];
         flags
+            .into_iter()
+            .filter_map(|(key, value)| Some((key, value?)))
+            .collect()
     }
 }
 
@@ -214,26 +208,23 @@ fn check(config: &Config) -> Done {
 /// # Errors
 /// Fails if the node cannot be reached or refuses the reload. It then keeps its configuration.
 pub async fn reload(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::POST, "/v1/config/reload").await?,
-        as_json,
-        |reloaded: Reloaded| {
-            reloaded.warnings.iter().for_each(output::note);
-            match reloaded.changed.as_slice() {
-                [] => output::note("no value changed"),
-                changed => output::note(format_args!("changed: {}", changed.join(", "))),
-            }
-            if reloaded.certificate_changed {
-                output::note("new connections are shown the new certificate");
-            }
-            if !reloaded.needs_restart.is_empty() {
-                output::note(format_args!(
-                    "needs a restart: {}",
-                    reloaded.needs_restart.join(", ")
-                ));
-            }
-        },
-    )
+    let response = client.request(Method::POST, "/v1/config/reload").await?;
+    output::answer(&response, as_json, |reloaded: Reloaded| {
+        reloaded.warnings.iter().for_each(output::note);
+        match reloaded.changed.as_slice() {
+            [] => output::note("no value changed"),
+            changed => output::note(format_args!("changed: {}", changed.join(", "))),
+        }
+        if reloaded.certificate_changed {
+            output::note("new connections are shown the new certificate");
+        }
+        if !reloaded.needs_restart.is_empty() {
+            output::note(format_args!(
+                "needs a restart: {}",
+                reloaded.needs_restart.join(", ")
+            ));
+        }
+    })
 }
 
 fn show(config: &Config, as_json: bool) {
@@ -247,30 +238,17 @@ fn show(config: &Config, as_json: bool) {
         return;
     }
 
-    let mut rows = vec![
-        ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"]
-            .map(str::to_owned)
-            .to_vec(),
-    ];
-    for ConfigRow {
-        key,
-        value,
-        source,
-        live,
-        help,
-    } in config.rows()
-    {
-        let changes = if live { "by reload" } else { "by restart" };
-        rows.push(vec![
-            key.to_owned(),
-            value.to_owned(),
-            source.to_string(),
-            changes.to_owned(),
-            help.to_owned(),
-        ]);
-    }
-
-    output::table(&rows);
+    let head = ["KEY", "VALUE", "FROM", "CHANGES", "MEANING"];
+    print_fields(config.rows().collect(), &head, |row| {
+        let changes = if row.live { "by reload" } else { "by restart" };
+        (
+            row.key,
+            row.value,
+            row.source.to_string(),
+            changes,
+            row.help,
+        )
+    });
     config.warnings.iter().for_each(output::note);
 }
 

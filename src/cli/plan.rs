@@ -32,11 +32,7 @@ pub enum PlanCommand {
 
 pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done {
     match command {
-        PlanCommand::Show => output::answer(
-            &client.request(Method::GET, "/v1/plan").await?,
-            as_json,
-            show,
-        )?,
+        PlanCommand::Show => client.show("/v1/plan", as_json, show).await?,
         PlanCommand::Stage => output::answer(
             &client.request(Method::POST, "/v1/plan").await?,
             as_json,
@@ -47,7 +43,7 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
             accept_loss,
         } => commit(client, *number, *accept_loss, as_json).await?,
         PlanCommand::Clear => {
-            client.request(Method::DELETE, "/v1/plan").await?;
+            client.delete("/v1/plan").await?;
             output::note("nothing is staged");
         }
     }
@@ -67,18 +63,13 @@ async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) 
         version: number,
         accept_loss: removed.into_iter().collect(),
     };
-    output::answer(
-        &client
-            .request_with_body(Method::POST, "/v1/plan/commit", &request)
-            .await?,
-        as_json,
-        |response: CommitPlanResponse| {
-            output::note(format_args!(
-                "plan {} has begun; `ringfort ring` shows how far it is",
-                response.committed
-            ));
-        },
-    )
+    let response = client.post("/v1/plan/commit", &request).await?;
+    output::answer(&response, as_json, |response: CommitPlanResponse| {
+        output::note(format_args!(
+            "plan {} has begun; `ringfort ring` shows how far it is",
+            response.committed
+        ));
+    })
 }
 
 fn show(

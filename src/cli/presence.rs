@@ -3,11 +3,10 @@
 use clap::Subcommand;
 use hyper::Method;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, with_query, with_segments};
 use crate::output;
 use crate::output::{Done, read};
 use crate::table::print_table;
-use crate::transfer::with_query;
 use ringfort_api::presence::PresenceReceipt;
 use ringfort_features::presence::view::{Listing, Present};
 use ringfort_net::client::full_body;
@@ -64,10 +63,8 @@ pub enum PresenceCommand {
     },
 }
 
-fn path_of(parts: &[&String]) -> String {
-    parts.iter().fold("/v1/presence".to_owned(), |path, part| {
-        format!("{path}/{}", escape(part.as_bytes()))
-    })
+fn path_of(parts: &[&str]) -> String {
+    with_segments("/v1/presence", parts)
 }
 
 fn print_ids(ids: Vec<Present>) {

@@ -2,7 +2,7 @@
 //! and reads a secret from the first line of standard input.
 
 use std::io;
-use std::io::{BufRead, IsTerminal, Read};
+use std::io::{IsTerminal, Read};
 
 use rustix::termios;
 use rustix::termios::{LocalModes, OptionalActions, Termios};
@@ -21,13 +21,8 @@ const BACKSPACE: [u8; 2] = [8, 127];
 /// # Errors
 /// Fails if the two entries differ, the user cancels, or the input cannot be read.
 pub fn new_password() -> Result<String, Failure> {
-    let stdin = io::stdin();
-    if !stdin.is_terminal() {
-        let mut line = String::new();
-        stdin
-            .lock()
-            .read_line(&mut line)
-            .map_err(|error| Failure::io("standard input", &error))?;
+    if !io::stdin().is_terminal() {
+        let line = read_line("standard input")?;
         return Ok(line.trim_end_matches(['\n', '\r']).to_owned());
     }
 
@@ -35,10 +30,7 @@ pub fn new_password() -> Result<String, Failure> {
     if hidden("the same again: ")? == first {
         return Ok(first);
     }
-    Err(Failure::new(
-        Exit::BadData,
-        "the two differ; nothing was changed",
-    ))
+    Err(Failure::bad_data("the two differ; nothing was changed"))
 }
 
 /// Whether both standard input and standard error are terminals, so that a user can see a prompt
@@ -58,19 +50,26 @@ pub fn confirm(what: &str, confirmation: &str) -> Done {
     }
 
     output::print_prompt(format_args!("{what}\nType `{confirmation}` to go on: "));
-    let mut line = String::new();
-    io::stdin()
-        .lock()
-        .read_line(&mut line)
-        .map_err(|error| Failure::io("the terminal", &error))?;
+    require_typed(confirmation, "the terminal")
+}
 
-    if line.trim() == confirmation {
+/// Reads a line, and fails unless it is `confirmation`. `source` names standard input in an error.
+pub(crate) fn require_typed(confirmation: &str, source: &str) -> Done {
+    if read_line(source)?.trim() == confirmation {
         return Ok(());
     }
     Err(Failure::new(
         Exit::Denied,
         "not confirmed; nothing was changed",
     ))
+}
+
+fn read_line(source: &str) -> Result<String, Failure> {
+    let mut line = String::new();
+    io::stdin()
+        .read_line(&mut line)
+        .map_err(|error| Failure::io(source, &error))?;
+    Ok(line)
 }
 
 /// Reads a line from the terminal without echoing it.
@@ -83,10 +82,9 @@ pub(crate) fn hidden(prompt: &str) -> Result<String, Failure> {
     output::note("");
 
     let typed = typed.map_err(failed)?;
-    let typed =
-        typed.ok_or_else(|| Failure::new(Exit::Usage, "broken off; nothing was changed"))?;
+    let typed = typed.ok_or_else(|| Failure::usage("broken off; nothing was changed"))?;
     String::from_utf8(typed)
-        .map_err(|_binary| Failure::new(Exit::BadData, "this is not UTF-8; nothing was changed"))
+        .map_err(|_binary| Failure::bad_data("this is not UTF-8; nothing was changed"))
 }
 
 /// Reads keys up to the end of the line. Returns `None` if the user cancels or the input ends.

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, NodeResponse, escape};
+use crate::client::{Client, NodeResponse, escape, with_query};
 use crate::output::{self, Done, Failure};
 use crate::{kv, table};
 use ringfort_base::exit::Exit;
@@ -133,14 +133,8 @@ pub struct Selection {
 }
 
 fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let given = parameters
-        .iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
-    format!(
-        "/v1/queue/{}{suffix}?{}",
-        escape(queue.as_bytes()),
-        given.collect::<Vec<_>>().join("&")
-    )
+    let path = format!("/v1/queue/{}{suffix}", escape(queue.as_bytes()));
+    with_query(&path, parameters)
 }
 
 /// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's
@@ -313,7 +307,7 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
             suffix,
             &[("group", group), ("after", all.next.as_deref())],
         );
-        let page = parse_jobs(client.send(Method::GET, &path, &[], full_body("")).await?).await?;
+        let page = parse_jobs(client.send_get(&path).await?).await?;
         all.jobs.extend(page.jobs);
         all.next = page.next;
         if all.next.is_none() {
@@ -384,11 +378,7 @@ async fn change_jobs(
         all: arguments.all,
     };
     let response = client
-        .request_with_body(
-            Method::POST,
-            &queue_api_path(&arguments.queue, suffix, &[]),
-            &selection,
-        )
+        .post(&queue_api_path(&arguments.queue, suffix, &[]), &selection)
         .await?;
     output::answer(&response, as_json, |JobsChanged { jobs, .. }| {
         output::line(format_args!(

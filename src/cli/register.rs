@@ -4,16 +4,14 @@ use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query, with_segments};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::{print_table, text};
-use crate::transfer::with_query;
 use ringfort_api::register::{RefusedStates, RegisterIds};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::register::{IdView, RefusedView};
-use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {
@@ -71,9 +69,7 @@ pub struct RefusedStateArguments {
 }
 
 fn path_of(parts: &[&str]) -> String {
-    parts.iter().fold("/v1/register".to_owned(), |path, part| {
-        format!("{path}/{}", escape(part.as_bytes()))
-    })
+    with_segments("/v1/register", parts)
 }
 
 impl IdArguments {
@@ -99,13 +95,10 @@ impl RefusedStateArguments {
                 Exit::NoInput,
                 "this id has no refused state; nothing was changed",
             )),
-            all => Err(Failure::new(
-                Exit::Usage,
-                format!(
-                    "this id has {} refused states; name one of `ringfort register refused`; nothing was changed",
-                    all.len()
-                ),
-            )),
+            all => Err(Failure::usage(format!(
+                "this id has {} refused states; name one of `ringfort register refused`; nothing was changed",
+                all.len()
+            ))),
         }
     }
 }
@@ -120,11 +113,11 @@ pub async fn register(client: &Client, command: &RegisterCommand, as_json: bool)
             })
         }
         RegisterCommand::Show { id, state: true } => print_state(client, &id.path("/state")).await,
-        RegisterCommand::Show { id, state: false } => output::answer(
-            &client.request(Method::GET, &id.path("")).await?,
-            as_json,
-            |view| print_ids(vec![view]),
-        ),
+        RegisterCommand::Show { id, state: false } => {
+            client
+                .show(&id.path(""), as_json, |view| print_ids(vec![view]))
+                .await
+        }
         RegisterCommand::Refused {
             name,
             id: Some(id),
@@ -212,12 +205,8 @@ async fn change(client: &Client, method: Method, path: String, done: &str) -> Do
 }
 
 async fn print_state(client: &Client, path: &str) -> Done {
-    let state = client
-        .send(Method::GET, path, &[], full_body(""))
-        .await?
-        .bytes()
-        .await?;
-    output::raw(&state).map_err(|error| Failure::io("standard output", &error))
+    let state = client.get_bytes(path).await?;
+    output::print_raw(&state)
 }
 
 fn id_text(id: Option<String>, base64: Option<String>) -> String {

@@ -6,7 +6,7 @@ use clap::Args;
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, Target};
+use crate::client::Client;
 use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
@@ -15,7 +15,6 @@ use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
 use ringfort_diagnostics::rescue::summary::{DataLocation, State, Well};
-use ringfort_net::client::full_body;
 use ringfort_store::data_dir;
 
 /// `ringfort rescue`.
@@ -58,11 +57,9 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
 /// Requests the rescue view through the control socket. If nothing responds, builds it from the
 /// files.
 async fn fetch_view(config: &Config) -> Result<Value, Failure> {
-    let client = Client::new(Target::Socket(config.control_socket()), None);
+    let client = Client::for_socket(config.control_socket());
     if config.control_socket().exists()
-        && let Ok(response) = client
-            .send(Method::GET, "/v1/rescue", &[], full_body(""))
-            .await
+        && let Ok(response) = client.send_get("/v1/rescue").await
     {
         return response.json().await;
     }
@@ -83,13 +80,13 @@ async fn fetch_view(config: &Config) -> Result<Value, Failure> {
         reserve: config.disk_reserve(),
     }
     .stopped();
-    serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error.to_string()))
+    serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error))
 }
 
 async fn retry_start(config: &Config, state: State) -> Done {
     match state {
         State::Rescue => {
-            let client = Client::new(Target::Socket(config.control_socket()), None);
+            let client = Client::for_socket(config.control_socket());
             client.request(Method::POST, "/v1/rescue/again").await?;
             output::note(
                 "the node is tried again now; where it fails once more its rescue console is back at once",
@@ -108,21 +105,19 @@ async fn roll_back(config: &Config, state: State) -> Done {
     let data = config.data();
     match state {
         State::Rescue => {
-            Client::new(Target::Socket(config.control_socket()), None)
+            Client::for_socket(config.control_socket())
                 .request(Method::POST, "/v1/rescue/back")
                 .await?;
             output::note("this machine starts the previous release now");
         }
         State::Well => {
             let instead = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
-            return Err(Failure::new(Exit::BadData, instead));
+            return Err(Failure::bad_data(instead));
         }
         State::Stopped => {
-            data_dir::refuse_root(&data)
-                .map_err(|error| Failure::new(Exit::Denied, error.to_string()))?;
+            data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error))?;
             let previous = DataLocation { data, reserve: 0 }.go_back();
-            let previous =
-                previous.map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
+            let previous = previous.map_err(Failure::bad_data)?;
             output::note(format_args!(
                 "this machine runs release {previous} from its next start on"
             ));
@@ -168,13 +163,13 @@ fn show(view: RescueView) {
     }
     output::line(view.means);
 
-    print_section(
+    output::section(
         "How to go on",
         view.steps
             .iter()
             .map(|step| format_step(&step.words, &step.command)),
     );
-    print_section(
+    output::section(
         "Disk",
         view.checks
             .iter()
@@ -190,8 +185,8 @@ fn show(view: RescueView) {
             crash.reason
         )
     });
-    print_section("Crash reports, the newest first", crashes);
-    print_section("What it said last", view.log.into_iter());
+    output::section("Crash reports, the newest first", crashes);
+    output::section("What it said last", view.log);
 }
 
 fn format_step(description: &str, command: &str) -> String {
@@ -199,15 +194,5 @@ fn format_step(description: &str, command: &str) -> String {
         description.to_owned()
     } else {
         format!("{description}\n    {command}")
-    }
-}
-
-fn print_section(name: &str, lines: impl Iterator<Item = String>) {
-    let lines: Vec<String> = lines.collect();
-    if !lines.is_empty() {
-        output::line(format_args!("\n{name}"));
-        for line in &lines {
-            output::line(format_args!("  {line}"));
-        }
     }
 }

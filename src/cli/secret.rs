@@ -11,22 +11,24 @@ use ringfort_base::exit::Exit;
 use ringfort_base::limits::SECRET_FILE_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{file, text, user_file};
+use ringfort_proto::secret::Secret;
 
 /// Reads the first line of a file. `-` is standard input, and `credential:NAME` is a credential of
 /// the service manager.
 pub fn read(path: &Path) -> Result<Redacted<String>, Failure> {
-    let bad = |reason| {
-        Failure::new(
-            Exit::BadData,
-            format!("{} {reason}; nothing was sent", path.display()),
-        )
-    };
+    let bad = |reason| Failure::bad_data(format!("{} {reason}; nothing was sent", path.display()));
 
     let text = read_text(path, SECRET_FILE_BYTES_MAX)?;
     match text.lines().next().unwrap_or_default() {
         "" => Err(bad("has nothing in its first line")),
         line => Ok(Redacted::new(line.to_owned())),
     }
+}
+
+/// Reads a secret that the cluster will store, and warns if others can read its file.
+pub(crate) fn read_to_store(path: &Path) -> Result<Secret, Failure> {
+    warn_if_open(path);
+    Ok(Secret::new(read(path)?.reveal().clone()))
 }
 
 /// Reads a whole file as text, without its byte order mark.
@@ -40,7 +42,7 @@ pub fn read_text(path: &Path, max: usize) -> Result<String, Failure> {
     };
     let text = text::decode(&bytes).map_err(|text::NotText| {
         let message = format!("{} is not text{advice}; nothing was sent", path.display());
-        Failure::new(Exit::BadData, message)
+        Failure::bad_data(message)
     })?;
     Ok(text.into_owned())
 }
@@ -52,20 +54,17 @@ pub fn read_whole(path: &Path, max: usize) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let limit = max as u64 + 1;
     let located = path.to_str().map_or(Ok(path.to_owned()), file::locate);
-    let located = located.map_err(|error| Failure::new(Exit::NoInput, error.to_string()))?;
+    let located = located.map_err(|error| Failure::new(Exit::NoInput, error))?;
 
     user_file::open(&located)
         .and_then(|file| file.take(limit).read_to_end(&mut bytes))
         .map_err(io)?;
 
     if bytes.len() > max {
-        return Err(Failure::new(
-            Exit::BadData,
-            format!(
-                "{} has more than {max} bytes; nothing was sent",
-                path.display()
-            ),
-        ));
+        return Err(Failure::bad_data(format!(
+            "{} has more than {max} bytes; nothing was sent",
+            path.display()
+        )));
     }
     Ok(bytes)
 }

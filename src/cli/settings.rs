@@ -97,9 +97,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Set { key, value, file } => {
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
             output::answer(
-                &client
-                    .request_with_body(Method::PUT, &path(key), &PutSettingRequest { value })
-                    .await?,
+                &client.put(&path(key), &PutSettingRequest { value }).await?,
                 as_json,
                 print_change,
             )?;
@@ -112,26 +110,12 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Add { key, value } => {
             add(client, key, &read_value(key, Some(value), None)?, as_json).await
         }
-        SettingCommand::Rm { key } => output::answer(
-            &client.request(Method::DELETE, &path(key)).await?,
-            as_json,
-            print_change,
-        ),
-        SettingCommand::Get { key } => output::answer(
-            &client.request(Method::GET, &path(key)).await?,
-            as_json,
-            print_one,
-        ),
-        SettingCommand::Contacts => output::answer(
-            &client.request(Method::GET, "/v1/contacts").await?,
-            as_json,
-            print_contacts,
-        ),
-        SettingCommand::Ls => output::answer(
-            &client.request(Method::GET, "/v1/settings").await?,
-            as_json,
-            print_all,
-        ),
+        SettingCommand::Rm { key } => {
+            output::answer(&client.delete(&path(key)).await?, as_json, print_change)
+        }
+        SettingCommand::Get { key } => client.show(&path(key), as_json, print_one).await,
+        SettingCommand::Contacts => client.show("/v1/contacts", as_json, print_contacts).await,
+        SettingCommand::Ls => client.show("/v1/settings", as_json, print_all).await,
         SettingCommand::Test { group } => {
             let test = client
                 .request(Method::POST, &format!("{}/test", path(group)))
@@ -198,7 +182,7 @@ async fn warn_of_blocked_contacts(client: &Client) {
 }
 
 fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<String, Failure> {
-    let bad = |why: String| Failure::new(Exit::BadData, format!("{why}; nothing was changed"));
+    let bad = |why: String| Failure::bad_data(format!("{why}; nothing was changed"));
     let value = match (key, value, file) {
         (MAIL_PASSWORD | OIDC_SECRET | S3_SECRET, None, None) => {
             let password = prompt::new_password()?;
@@ -220,12 +204,9 @@ fn read_value(key: &str, value: Option<&str>, file: Option<&PathBuf>) -> Result<
         }
         (_, None, Some(file)) => secret::read_text(file, VALUE_BYTES_MAX)?,
         (_, None, None) => {
-            return Err(Failure::new(
-                Exit::Usage,
-                format!(
-                    "give a value or --file; `ringfort config unset {key}` removes the setting"
-                ),
-            ));
+            return Err(Failure::usage(format!(
+                "give a value or --file; `ringfort config unset {key}` removes the setting"
+            )));
         }
     };
 

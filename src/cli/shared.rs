@@ -9,8 +9,9 @@ use crate::table::{print_fields, shown};
 use ringfort_diagnostics::shared::SharedView;
 
 pub async fn shared(client: &Client, as_json: bool) -> Done {
+    let response = client.request(Method::GET, "/v1/shared").await?;
     output::answer(
-        &client.request(Method::GET, "/v1/shared").await?,
+        &response,
         as_json,
         |SharedView { kinds, pieces, .. }| {
             print_fields(

@@ -187,10 +187,7 @@ impl SinkName {
 
 impl SinkOptions {
     fn read_secrets(&self) -> Result<Secrets, Failure> {
-        let read = |file: &PathBuf| {
-            secret::warn_if_open(file);
-            secret::read(file).map(|line| Secret::new(line.reveal().clone()))
-        };
+        let read = |file: &PathBuf| secret::read_to_store(file);
 
         let authorization = self.authorization_file.as_ref().map(read).transpose()?;
         let removal = self.no_authorization.then(|| Secret::new(String::new()));
@@ -222,13 +219,7 @@ struct Secrets {
 
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
     let response = match command {
-        SinkCommand::Ls => {
-            return output::answer(
-                &client.request(Method::GET, "/v1/sinks").await?,
-                as_json,
-                print_sinks,
-            );
-        }
+        SinkCommand::Ls => return client.show("/v1/sinks", as_json, print_sinks).await,
         SinkCommand::Create(arguments) => create(client, arguments).await?,
         SinkCommand::Set(arguments) => set(client, arguments).await?,
         SinkCommand::Show(sink) => client.request(Method::GET, &sink.path("")).await?,
@@ -261,10 +252,7 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
         SinkCommand::Rm { sink, accept_loss } => {
             client
-                .request(
-                    Method::DELETE,
-                    &sink.path(&format!("?accept_loss={accept_loss}")),
-                )
+                .delete(&sink.path(&format!("?accept_loss={accept_loss}")))
                 .await?;
             output::note(format_args!(
                 "sink {} is removed; its buckets stay",
@@ -340,11 +328,7 @@ async fn post_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected,
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_REQUEST) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let part: Affected = read(
-            &client
-                .request_with_body(Method::POST, path, &ParkRequest { ids })
-                .await?,
-        )?;
+        let part: Affected = read(&client.post(path, &ParkRequest { ids }).await?)?;
         total = Affected {
             events: total.events + part.events,
             gone: total.gone + part.gone,
@@ -399,14 +383,7 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
             to: to.clone(),
             ids: None,
         };
-        (
-            read(
-                &client
-                    .request_with_body(Method::POST, &sink.path("/resend"), &span)
-                    .await?,
-            )?,
-            0,
-        )
+        (read(&client.post(&sink.path("/resend"), &span).await?)?, 0)
     };
 
     report(affected, (id_count, "delivered"), "to send again", as_json)
@@ -430,18 +407,11 @@ async fn change_parked(
     let ids = distinct(&arguments.id);
 
     let affected = if arguments.all {
-        read(
-            &client
-                .request_with_body(
-                    Method::POST,
-                    &path,
-                    &ParkedSelection {
-                        ids: None,
-                        all: true,
-                    },
-                )
-                .await?,
-        )?
+        let selection = ParkedSelection {
+            ids: None,
+            all: true,
+        };
+        read(&client.post(&path, &selection).await?)?
     } else {
         post_ids(client, &path, &ids).await?
     };
@@ -471,8 +441,7 @@ async fn list_events<Page: DeserializeOwned>(
 }
 
 fn events_to_json(events: &[ParkedView]) -> Result<Value, Failure> {
-    serde_json::to_value(events)
-        .map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
+    serde_json::to_value(events).map_err(|error| Failure::bad_data(format!("an event: {error}")))
 }
 
 async fn waiting(client: &Client, sink: &SinkName, limit: usize, as_json: bool) -> Done {

@@ -89,9 +89,7 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
                 ttl: ttl.clone(),
                 behind: behind.clone(),
             };
-            client
-                .request_with_body(Method::POST, "/v1/site/invite", &request)
-                .await?
+            client.post("/v1/site/invite", &request).await?
         }
         SiteCommand::Link(LinkArguments {
             invite,
@@ -107,19 +105,14 @@ pub async fn site(client: &Client, command: &SiteCommand, as_json: bool) -> Done
                 addresses: address.clone(),
                 merge: *merge,
             };
-            client
-                .request_with_body(Method::POST, "/v1/site/link", &request)
-                .await?
+            client.post("/v1/site/link", &request).await?
         }
         SiteCommand::Show => client.request(Method::GET, "/v1/site").await?,
         SiteCommand::Compare => client.request(Method::POST, "/v1/site/compare").await?,
         SiteCommand::Copy => client.request(Method::POST, "/v1/site/copy").await?,
         SiteCommand::Rm { accept_loss } => {
             client
-                .request(
-                    Method::DELETE,
-                    &format!("/v1/site?accept_loss={accept_loss}"),
-                )
+                .delete(&format!("/v1/site?accept_loss={accept_loss}"))
                 .await?;
             output::note(
                 "the link and any invite are removed here; if the other site has the link, remove it there too",

@@ -12,7 +12,6 @@ use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, secret};
 use ringfort_api::sources::{SourceApproval, Sources};
-use ringfort_base::exit::Exit;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
 use ringfort_features::task_view::TaskState;
 use ringfort_proto::secret::Secret;
@@ -147,8 +146,7 @@ impl SourceOptions {
             return Ok(self.no_secret.then(|| Secret::new(String::new())));
         };
 
-        secret::warn_if_open(file);
-        Ok(Some(Secret::new(secret::read(file)?.reveal().clone())))
+        secret::read_to_store(file).map(Some)
     }
 
     fn apply_to(&self, current: Document, secret: Option<Secret>) -> Result<Document, Failure> {
@@ -189,13 +187,7 @@ impl SourceOptions {
 
 pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> Done {
     let response = match command {
-        SourceCommand::Ls => {
-            return output::answer(
-                &client.request(Method::GET, "/v1/sources").await?,
-                as_json,
-                print_sources,
-            );
-        }
+        SourceCommand::Ls => return client.show("/v1/sources", as_json, print_sources).await,
         SourceCommand::Create(arguments) => create(client, arguments).await?,
         SourceCommand::Set(arguments) => set(client, arguments).await?,
         SourceCommand::Show(source) => client.request(Method::GET, &source.path("")).await?,
@@ -211,31 +203,23 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         SourceCommand::Approve { source, sha256 } => {
             let view: SourceView = client.get(&source.path("")).await?;
             let nothing_held = || {
-                Failure::new(
-                    Exit::BadData,
-                    format!(
-                        "source {} holds no file back; nothing was changed",
-                        view.name
-                    ),
-                )
+                Failure::bad_data(format!(
+                    "source {} holds no file back; nothing was changed",
+                    view.name
+                ))
             };
             let sha256 = sha256
                 .as_ref()
                 .or(view.held.as_ref())
                 .ok_or_else(nothing_held)?;
 
-            client
-                .request_with_body(
-                    Method::POST,
-                    &source.path("/approve"),
-                    &SourceApproval {
-                        sha256: sha256.clone(),
-                    },
-                )
-                .await?
+            let approval = SourceApproval {
+                sha256: sha256.clone(),
+            };
+            client.post(&source.path("/approve"), &approval).await?
         }
         SourceCommand::Rm(source) => {
-            client.request(Method::DELETE, &source.path("")).await?;
+            client.delete(&source.path("")).await?;
             output::note(format_args!(
                 "source {} is removed; its bucket stays",
                 source.name

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::Method;
 use serde_json::json;
 
-use crate::client::{Client, Target};
+use crate::client::Client;
 use crate::output;
 use crate::output::{Done, read};
 use crate::place::RunArguments;
@@ -253,10 +253,7 @@ fn ago(since: &str) -> String {
 /// Returns the release that the service on this machine runs. After an update it can differ from
 /// that of the installed program.
 async fn running_release() -> Option<String> {
-    let client = Client::new(
-        Target::Socket(RunArguments::default().load().ok()?.control_socket()),
-        None,
-    );
+    let client = Client::for_socket(RunArguments::default().load().ok()?.control_socket());
     match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue"))
         .await
         .ok()?

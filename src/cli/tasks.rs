@@ -4,11 +4,11 @@ use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
 
-use crate::client::{Client, choice, escape};
+use crate::client::{Client, choice, escape, with_query};
 use crate::definition::{Schedule, hide_default, replaced_warning};
+use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
-use crate::{output, transfer};
 use ringfort_api::tasks::{Programs, Tasks};
 use ringfort_features::task_view::TaskState;
 use ringfort_features::task_view::{RunView, TaskView};
@@ -134,13 +134,7 @@ impl TaskName {
 
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
     let task = match command {
-        TaskCommand::Ls => {
-            return output::answer(
-                &client.request(Method::GET, "/v1/tasks").await?,
-                as_json,
-                print_tasks,
-            );
-        }
+        TaskCommand::Ls => return client.show("/v1/tasks", as_json, print_tasks).await,
         TaskCommand::Create(arguments) => create(client, arguments).await?,
         TaskCommand::Set(arguments) => set(client, arguments).await?,
         TaskCommand::Show(task) => client.request(Method::GET, &task.path("")).await?,
@@ -149,21 +143,17 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
             limit,
             before,
         } => {
-            let path = transfer::with_query(
+            let path = with_query(
                 &task.path("/runs"),
                 &[("limit", Some(limit)), ("before", before.as_deref())],
             );
-            return output::answer(
-                &client.request(Method::GET, &path).await?,
-                as_json,
-                print_runs,
-            );
+            return client.show(&path, as_json, print_runs).await;
         }
         TaskCommand::Run(task) => client.request(Method::POST, &task.path("/run")).await?,
         TaskCommand::Pause(task) => client.request(Method::POST, &task.path("/pause")).await?,
         TaskCommand::Resume(task) => client.request(Method::POST, &task.path("/resume")).await?,
         TaskCommand::Rm(task) => {
-            client.request(Method::DELETE, &task.path("")).await?;
+            client.delete(&task.path("")).await?;
             output::note(format_args!("task {} is removed", task.name));
             return Ok(());
         }
@@ -207,40 +197,37 @@ async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure
 }
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {
-    output::answer(
-        &client.request(Method::GET, "/v1/programs").await?,
-        as_json,
-        |Programs { programs }| {
-            let row = |program: ProgramView| {
-                let last_heartbeat = format!("{} s ago", program.silent_ms / 1000);
-                [
-                    program.name,
-                    program.node,
-                    program.state.to_string(),
-                    last_heartbeat,
-                    program.patience,
-                    program.tasks.join(", "),
-                    text(program.url),
-                ]
-            };
+    let response = client.request(Method::GET, "/v1/programs").await?;
+    output::answer(&response, as_json, |Programs { programs }| {
+        let row = |program: ProgramView| {
+            let last_heartbeat = format!("{} s ago", program.silent_ms / 1000);
+            [
+                program.name,
+                program.node,
+                program.state.to_string(),
+                last_heartbeat,
+                program.patience,
+                program.tasks.join(", "),
+                text(program.url),
+            ]
+        };
 
-            let head = [
-                "NAME",
-                "MACHINE",
-                "STATE",
-                "HEARTBEAT",
-                "TIMEOUT",
-                "RUNS",
-                "URL",
-            ];
-            print_table(
-                programs,
-                head,
-                row,
-                "no program has sent a heartbeat lately",
-            );
-        },
-    )
+        let head = [
+            "NAME",
+            "MACHINE",
+            "STATE",
+            "HEARTBEAT",
+            "TIMEOUT",
+            "RUNS",
+            "URL",
+        ];
+        print_table(
+            programs,
+            head,
+            row,
+            "no program has sent a heartbeat lately",
+        );
+    })
 }
 
 fn print_tasks(Tasks { tasks }: Tasks) {
@@ -299,17 +286,6 @@ fn print_task(task: TaskView) {
     } else {
         task.state.to_string()
     };
-    let mut lines = vec![
-        ("name", task.name),
-        ("schedule", task.schedule),
-        ("state", state),
-        ("next", text(task.next)),
-    ];
-    lines.extend([
-        ("run", text(task.run.map(run))),
-        ("last", text(task.last.map(run))),
-    ]);
-
     let Document {
         call,
         late,
@@ -318,13 +294,19 @@ fn print_task(task: TaskView) {
         limit,
         ..
     } = task.definition;
-    lines.extend([
+    print_pairs(&[
+        ("name", task.name),
+        ("schedule", task.schedule),
+        ("state", state),
+        ("next", text(task.next)),
+        ("run", text(task.run.map(run))),
+        ("last", text(task.last.map(run))),
         ("call", text(call)),
         ("late", text(late)),
         ("overlap", text(overlap.map(shown))),
+        ("tries", text(tries)),
+        ("limit", text(limit)),
     ]);
-    lines.extend([("tries", text(tries)), ("limit", text(limit))]);
-    print_pairs(&lines);
 }
 
 fn print_runs(

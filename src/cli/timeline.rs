@@ -3,12 +3,11 @@
 use clap::Args;
 use hyper::Method;
 
-use crate::client::{Client, escape};
+use crate::client::{Client, with_query};
 use crate::cluster::find_member;
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::shown;
-use ringfort_base::exit::Exit;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
 
 /// `ringfort timeline`.
@@ -37,21 +36,17 @@ pub async fn timeline(client: &Client, arguments: &TimelineArguments, as_json: b
         None => None,
     };
 
-    let given = [
-        ("since", arguments.since.clone()),
-        ("until", arguments.until.clone()),
-        ("node", node),
-        ("kind", arguments.kind.clone()),
-        ("limit", arguments.limit.map(|limit| limit.to_string())),
+    let limit = arguments.limit.map(|limit| limit.to_string());
+    let query = [
+        ("since", arguments.since.as_deref()),
+        ("until", arguments.until.as_deref()),
+        ("node", node.as_deref()),
+        ("kind", arguments.kind.as_deref()),
+        ("limit", limit.as_deref()),
     ];
-    let given = given
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value?.as_bytes()))));
-    let query = given.collect::<Vec<_>>().join("&");
+    let path = with_query("/v1/timeline", &query);
 
-    let response = client
-        .request(Method::GET, &format!("/v1/timeline?{query}"))
-        .await?;
+    let response = client.request(Method::GET, &path).await?;
     output::answer(
         &response,
         as_json,
@@ -79,10 +74,9 @@ async fn number_of(client: &Client, node: &str) -> Result<String, Failure> {
     }
 
     let unknown = || {
-        Failure::new(
-            Exit::Usage,
-            format!("no machine is named {node}; for one that has left, give its number"),
-        )
+        Failure::usage(format!(
+            "no machine is named {node}; for one that has left, give its number"
+        ))
     };
     Ok(find_member(client, node)
         .await?

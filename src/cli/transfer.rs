@@ -18,7 +18,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use crate::client::{Client, NodeResponse, escape};
+use crate::client::{Client, NodeResponse, escape, with_query};
 use crate::output::{Done, Failure};
 use crate::transfer::job_progress::with_job_progress;
 use crate::transfer::source::{ImportFile, Source};
@@ -28,7 +28,7 @@ use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
 use ringfort_http::lines::Line;
-use ringfort_net::client::{RequestBody, full_body};
+use ringfort_net::client::RequestBody;
 use ringfort_proto::kv::backup;
 use ringfort_transfer::export::table::as_formula;
 use ringfort_transfer::import::rows::Format;
@@ -159,14 +159,6 @@ fn format_by_extension(path: &Path) -> Option<FileFormat> {
     Format::from_extension(path).map(FileFormat::from)
 }
 
-/// Appends the parameters that have a value to `path` as an escaped query.
-pub fn with_query(path: &str, parameters: &[(&str, Option<&str>)]) -> String {
-    let given = parameters
-        .iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", escape(value.as_ref()?.as_bytes()))));
-    format!("{path}?{}", given.collect::<Vec<_>>().join("&"))
-}
-
 /// Runs `ringfort import`.
 ///
 /// # Errors
@@ -224,8 +216,7 @@ pub async fn import(client: &Client, arguments: &ImportArguments, as_json: bool)
     output::note(summary);
 
     if rejected > 0 {
-        return Err(Failure::new(
-            Exit::BadData,
+        return Err(Failure::bad_data(
             "some rows were rejected; the others are stored",
         ));
     }
@@ -239,6 +230,8 @@ pub async fn upload(
     file: ImportFile,
 ) -> Result<Value, Failure> {
     let ImportFile { source, format } = file;
+    let skip_lines = arguments.skip_lines.map(|lines| lines.to_string());
+    let skip_footer = arguments.skip_footer.map(|rows| rows.to_string());
     let path = with_query(
         &format!("/v1/buckets/{}/import", escape(arguments.bucket.as_bytes())),
         &[
@@ -247,21 +240,9 @@ pub async fn upload(
             ("encoding", arguments.encoding.as_deref()),
             ("separator", arguments.separator.as_deref()),
             ("sheet", arguments.sheet.as_deref()),
-            (
-                "skip_lines",
-                arguments
-                    .skip_lines
-                    .map(|lines| lines.to_string())
-                    .as_deref(),
-            ),
+            ("skip_lines", skip_lines.as_deref()),
             ("no_header", arguments.no_header.as_deref()),
-            (
-                "skip_footer",
-                arguments
-                    .skip_footer
-                    .map(|rows| rows.to_string())
-                    .as_deref(),
-            ),
+            ("skip_footer", skip_footer.as_deref()),
             ("existing", arguments.resume.then_some("keep")),
         ],
     );
@@ -372,13 +353,7 @@ async fn follow(
             let rest = ready.split_off(end + 1);
             let line = std::mem::replace(&mut ready, rest);
 
-            let unreadable = |error| {
-                Failure::new(
-                    Exit::BadData,
-                    format!("the answer is not understood: {error}"),
-                )
-            };
-            match serde_json::from_slice(&line).map_err(unreadable)? {
+            match output::parse(&line)? {
                 Line::Progress(ImportProgress::Progress { rows: 0, .. }) => {}
                 Line::Progress(ImportProgress::Progress { done, rows }) => {
                     progress.set_rows_done(done, rows)
@@ -614,7 +589,7 @@ fn export_format<'a>(
                 "{}: Ringfort does not write .{extension}; {advice}",
                 file.display()
             );
-            return Err(Failure::new(Exit::Usage, what));
+            return Err(Failure::usage(what));
         }
         if extension == "json" && format == FileFormat::Ndjson {
             output::note(
@@ -651,10 +626,7 @@ pub async fn export(client: &Client, arguments: &ExportArguments) -> Done {
         let advice = format!(
             "Ringfort does not write {other}; name the file .gz, or pipe the export into {other}"
         );
-        return Err(Failure::new(
-            Exit::Usage,
-            format!("{}: {advice}", file.display()),
-        ));
+        return Err(Failure::usage(format!("{}: {advice}", file.display())));
     }
 
     let what = &format!("exporting {}", arguments.bucket);
@@ -702,7 +674,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
 
     // Open the file before sending the request, because opening a named pipe waits for its reader.
     let mut destination = Output::create(file, privacy).map_err(failed)?;
-    let mut response = client.send(Method::GET, path, &[], full_body("")).await?;
+    let mut response = client.send_get(path).await?;
     if !response.head.status.is_success() {
         return response.bytes().await.map(drop);
     }

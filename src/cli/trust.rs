@@ -13,6 +13,7 @@ use rustls::{CertificateError, ClientConfig, Error, RootCertStore};
 
 use crate::output::Failure;
 use crate::secret;
+use ringfort_base::codec;
 use ringfort_base::exit::Exit;
 use ringfort_net::tls::verify;
 
@@ -36,10 +37,7 @@ impl Trust {
     pub fn file(path: &Path) -> Result<Self, Failure> {
         let text = secret::read_text(path, AUTHORITIES_BYTES_MAX)?;
         let bad = |reason: String| {
-            Failure::new(
-                Exit::BadData,
-                format!("{}: {reason}; nothing was sent", path.display()),
-            )
+            Failure::bad_data(format!("{}: {reason}; nothing was sent", path.display()))
         };
 
         let mut roots = RootCertStore::empty();
@@ -69,10 +67,9 @@ impl Trust {
         let fingerprint = parse(text).ok_or_else(|| {
             let form =
                 "write the 64 digits that `ringfort ca --fingerprint` prints on the node's machine";
-            Failure::new(
-                Exit::Usage,
-                format!("`{text}` is not a fingerprint: {form}; nothing was sent"),
-            )
+            Failure::usage(format!(
+                "`{text}` is not a fingerprint: {form}; nothing was sent"
+            ))
         })?;
 
         let pinned = verify::servers_by(move |presented_chain| {
@@ -104,7 +101,7 @@ impl Trust {
 fn builder() -> Result<rustls::ConfigBuilder<ClientConfig, rustls::WantsVerifier>, Failure> {
     ClientConfig::builder_with_provider(ringfort_net::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(|error| Failure::new(Exit::Internal, error.to_string()))
+        .map_err(|error| Failure::new(Exit::Internal, error))
 }
 
 /// Offers only HTTP/1.1, which is enough for one request at a time on a connection.
@@ -121,15 +118,7 @@ pub fn parse(text: &str) -> Option<[u8; DIGEST_BYTES]> {
         .strip_prefix("sha256:")
         .unwrap_or(&text)
         .replace([':', ' ', '-'], "");
-    if digits.len() != 2 * DIGEST_BYTES || !digits.chars().all(|c| c.is_ascii_hexdigit()) {
-        return None;
-    }
-
-    let mut bytes = [0; DIGEST_BYTES];
-    for (at, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
-    }
-    Some(bytes)
+    codec::from_hex(&digits)
 }
 
 /// Explains to the user why a TLS handshake failed.

@@ -195,7 +195,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
 
     let fetched = fetched
         .await
-        .map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
+        .map_err(|error| Failure::new(Exit::Unavailable, error))?;
     fetched.ok_or_else(|| {
         Failure::new(
             Exit::NoInput,

@@ -18,7 +18,7 @@ use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
-use ringfort_cli::client::{Client, Target};
+use ringfort_cli::client::Client;
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
 use ringfort_diagnostics::logs::Logs;
@@ -87,9 +87,7 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
         data_dir::refuse_root(data)
     };
     match checked {
-        Err(error @ DataDirError::NotOurs { .. }) => {
-            Err(Failure::new(Exit::Denied, error.to_string()))
-        }
+        Err(error @ DataDirError::NotOurs { .. }) => Err(Failure::new(Exit::Denied, error)),
         Ok(()) | Err(DataDirError::InUse { .. } | DataDirError::Io { .. }) => Ok(()),
     }
 }
@@ -330,7 +328,7 @@ impl Launcher {
         let mut beat = trial.and_then(|_trial| SystemdWatchdog::start_feeding());
         let is_newer = release::is_newer(release, release::own());
 
-        let client = Client::new(Target::Socket(self.socket.clone()), None);
+        let client = Client::for_socket(self.socket.clone());
         let mut probation_result = std::pin::pin!(probation::run(&client, trial));
         let mut is_probation_over = trial.is_none();
         loop {

@@ -17,7 +17,7 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     };
     config
         .tls_files()
-        .map_err(|error| Failure::new(Exit::Config, error.to_string()))?;
+        .map_err(|error| Failure::new(Exit::Config, error))?;
     identity::read(&config.data().join("identity"))
         .map_err(|error| unreadable("its identity", &error))?;
     let (state, _) = recover::examine(&config.data().join("control"))
@@ -27,6 +27,6 @@ pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     let launcher = std::env::var(LAUNCHER_RELEASE).ok();
     match preflight::check(&state, launcher.as_deref()) {
         Ok(()) => Ok(Exit::Ok.code()),
-        Err(unsupported) => Err(Failure::new(Exit::CheckFailed, unsupported.to_string())),
+        Err(unsupported) => Err(Failure::new(Exit::CheckFailed, unsupported)),
     }
 }

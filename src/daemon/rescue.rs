@@ -92,7 +92,7 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
         handover,
         age_key,
     });
-    let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
+    let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error))?;
     rescue.persist_log(logs);
 
     let listeners = bind(config).await?;
@@ -160,7 +160,7 @@ async fn bind(config: &Config) -> Result<Listeners, Failure> {
         Err(error) => {
             tracing::error!(%error, "the rescue console is served through the control socket only");
             let socket_only = server::bind(&[], None, Some(&socket)).await;
-            socket_only.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))
+            socket_only.map_err(|error| Failure::new(Exit::Unavailable, error))
         }
     }
 }

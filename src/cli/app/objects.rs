@@ -9,7 +9,6 @@ use crate::client::{Client, NodeResponse, escape};
 use crate::output::{self, Done, Failure};
 use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
 use ringfort_apps::objects::view::ObjectView;
-use ringfort_base::exit::Exit;
 use ringfort_net::client::full_body;
 
 #[derive(Args, Debug, Clone)]
@@ -43,12 +42,7 @@ async fn print<T: DeserializeOwned>(
     print_text: impl FnOnce(T),
 ) -> Done {
     let bytes = response.bytes().await?;
-    let parsed = serde_json::from_slice(&bytes).map_err(|error| {
-        Failure::new(
-            Exit::BadData,
-            format!("the answer is not understood: {error}"),
-        )
-    })?;
+    let parsed = output::parse(&bytes)?;
 
     if as_json {
         output::line(String::from_utf8_lossy(&bytes))
@@ -85,10 +79,9 @@ pub(super) async fn call(
     as_json: bool,
 ) -> Done {
     let invalid_json = |error| {
-        Failure::new(
-            Exit::Usage,
-            format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#),
-        )
+        Failure::usage(format!(
+            r#"the argument is no JSON ({error}); write a text as '"text"'"#
+        ))
     };
     let argument = argument
         .as_deref()
@@ -124,7 +117,7 @@ pub(super) async fn show(
         escape(class.as_bytes()),
         escape(id.as_bytes())
     );
-    let response = client.send(Method::GET, &path, &[], full_body("")).await?;
+    let response = client.send_get(&path).await?;
     print(response, as_json, print_object).await
 }
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use clap::ValueEnum;
 
 use crate::output::{self, Done, Failure};
-use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_proto::kv::key::check_bucket_name;
 
@@ -90,10 +89,10 @@ pub(super) fn write(dir: &Path, template: Template) -> Done {
         .map(|(file, _)| dir.join(file))
         .find(|path| path.exists())
     {
-        return Err(Failure::new(
-            Exit::Usage,
-            format!("{} exists; nothing was written", existing.display()),
-        ));
+        return Err(Failure::usage(format!(
+            "{} exists; nothing was written",
+            existing.display()
+        )));
     }
 
     let absolute_dir = std::path::absolute(dir).map_err(failed)?;

@@ -4,7 +4,6 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, escape};
@@ -51,9 +50,7 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
                 .iter()
                 .any(|it| it.name == *name && it.about.is_some());
             let value = Secret::new(secrets::from_typed(&read_value(file.as_deref())?));
-            client
-                .request_with_body(Method::PUT, &path(name), &SetSecretRequest { value })
-                .await?;
+            client.put(&path(name), &SetSecretRequest { value }).await?;
 
             let caveat = if is_declared {
                 ""
@@ -64,7 +61,7 @@ pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_js
             Ok(())
         }
         Some(SecretsCommand::Rm { name }) => {
-            client.request(Method::DELETE, &path(name)).await?;
+            client.delete(&path(name)).await?;
             output::note(format_args!("secret `{name}` is removed"));
             Ok(())
         }

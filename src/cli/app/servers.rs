@@ -12,8 +12,6 @@ use crate::secret;
 use crate::table::{cell, print_table, text};
 use ringfort_apps::servers::{Address, TestResult};
 use ringfort_apps::view::{AppServer, AppStatus};
-use ringfort_base::exit::Exit;
-use ringfort_proto::secret::Secret;
 
 #[derive(Subcommand, Debug)]
 pub enum ServersCommand {
@@ -82,9 +80,7 @@ pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_js
         ),
         Some(ServersCommand::Show { name }) => {
             let server = list(client).await?.into_iter().find(|it| it.name == *name);
-            let server = server.ok_or_else(|| {
-                Failure::new(Exit::NoInput, format!("there is no server `{name}`"))
-            })?;
+            let server = server.ok_or_else(|| Failure::not_found("server", name))?;
             output::answer(&json!(server), as_json, |server| {
                 output::line(cell(&describe(&server)))
             })
@@ -117,27 +113,17 @@ pub(super) async fn set(
     let Some(url) = address.clone() else {
         return remove(client, name).await;
     };
-    if let Some(file) = secret_file {
-        secret::warn_if_open(file);
-    }
-
     let secret = secret_file
         .as_deref()
-        .map(secret::read)
-        .transpose()?
-        .map(|it| Secret::new(it.reveal().clone()));
+        .map(secret::read_to_store)
+        .transpose()?;
 
-    client
-        .request_with_body(
-            Method::PUT,
-            &path(name),
-            &Address {
-                url,
-                header: header.clone(),
-                secret,
-            },
-        )
-        .await?;
+    let address = Address {
+        url,
+        header: header.clone(),
+        secret,
+    };
+    client.put(&path(name), &address).await?;
     output::note(format_args!("server `{name}` is set"));
     Ok(())
 }
@@ -164,7 +150,7 @@ async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {
 }
 
 async fn remove(client: &Client, name: &str) -> Done {
-    client.request(Method::DELETE, &path(name)).await.map(drop)
+    client.delete(&path(name)).await.map(drop)
 }
 
 fn path(name: &str) -> String {

@@ -69,18 +69,15 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
             output::note(format_args!("{total} of {total} tests passed"));
             Ok(())
         }
-        (total, failed) => Err(Failure::new(
-            Exit::BadData,
-            format!("{failed} of {total} tests failed"),
-        )),
+        (total, failed) => Err(Failure::bad_data(format!(
+            "{failed} of {total} tests failed"
+        ))),
     }
 }
 
 async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestReport>, Failure> {
     let app = Arc::new(pack::build(dir, None)?);
-    host::try_loading(&app)
-        .await
-        .map_err(|reason| Failure::new(Exit::BadData, reason))?;
+    host::try_loading(&app).await.map_err(Failure::bad_data)?;
     let mut reports = Vec::new();
 
     for path in
@@ -100,7 +97,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<TestRepo
         let file = Arc::new(pack::build_test(dir, &path)?);
         let names = testing::list_tests(&file)
             .await
-            .map_err(|reason| Failure::new(Exit::BadData, format!("{path}: {reason}")))?;
+            .map_err(|reason| Failure::bad_data(format!("{path}: {reason}")))?;
 
         for name in names {
             let full_name = format!("{path}: {name}");

@@ -10,7 +10,6 @@ use zip::result::ZipError;
 
 use super::{read_plain, sort_parts};
 use crate::output::{self, Done, Failure};
-use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_diagnostics::summary::SUMMARY_BYTES_MAX;
 
@@ -19,13 +18,11 @@ const SUMMARY_FILE: &str = "summary.json";
 const FILE_BYTES_MAX: usize = 8 * SUMMARY_BYTES_MAX;
 
 pub fn print(paths: &[PathBuf], key: Option<&Path>) -> Done {
-    let paths =
-        sort_parts(paths).map_err(|error| Failure::new(Exit::BadData, error.to_string()))?;
+    let paths = sort_parts(paths).map_err(Failure::bad_data)?;
     let Some(first) = paths.first() else {
         return Ok(());
     };
-    let bad_data =
-        |reason: String| Failure::new(Exit::BadData, format!("{}: {reason}", first.display()));
+    let bad_data = |reason: String| Failure::bad_data(format!("{}: {reason}", first.display()));
 
     let mut bytes = if first.is_dir() {
         let file = first.join(SUMMARY_FILE);

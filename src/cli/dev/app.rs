@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::node::DevNode;
 use super::pages::WebPort;
-use super::{request_with_retries, sign_in_path, with_retries, write_dev_file};
+use super::{sign_in_path, with_retries, write_dev_file};
 use crate::app_log::format_log_line;
 use crate::client::Client;
 use crate::deploy::send_package;
@@ -71,7 +71,7 @@ pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
             .map_err(failed)?;
     }
     Factory::new(&user_file::read(file).map_err(failed)?)
-        .map_err(|reason| Failure::new(Exit::BadData, format!("{}: {reason}", file.display())))
+        .map_err(|reason| Failure::bad_data(format!("{}: {reason}", file.display())))
 }
 
 impl DevApp {
@@ -107,13 +107,9 @@ impl DevApp {
                 ("app_unsigned", "true"),
                 ("import_dir", &app.source.to_string_lossy()),
             ] {
-                request_with_retries(
-                    node,
-                    Method::PUT,
-                    &format!("/v1/settings/{key}"),
-                    &json!({ "value": value }),
-                )
-                .await?;
+                let path = format!("/v1/settings/{key}");
+                let body = json!({ "value": value });
+                with_retries(|| node.put(&path, &body)).await?;
             }
         }
 
@@ -238,16 +234,7 @@ impl DevApp {
         let started = time::mono();
         let package = pack::build(&self.source, None)?;
 
-        // A developer wants to see a failing version, not the one before it.
-        let deploy = || {
-            send_package(
-                node,
-                Method::PUT,
-                "/v1/app?no_rollback=true",
-                &package.bytes,
-            )
-        };
-        let plan: Plan = read(&with_retries(deploy).await?)?;
+        let plan: Plan = read(&deploy(node, &package.bytes).await?)?;
 
         for fleet in package.manifest.fleets.keys() {
             add_key(node, fleet, &self.factory).await?;
@@ -289,6 +276,12 @@ impl DevApp {
     }
 }
 
+/// Deploys a package without a rollback, because a developer wants to see a failing version, not
+/// the one before it.
+pub(super) async fn deploy(node: &Client, package: &[u8]) -> Result<Value, Failure> {
+    with_retries(|| send_package(node, Method::PUT, "/v1/app?no_rollback=true", package)).await
+}
+
 /// Gives each unset secret a random value, and returns the names of those secrets.
 pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String>, Failure> {
     let AppStatus { secrets, .. } = node.get("/v1/app").await?;
@@ -302,13 +295,9 @@ pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String
     for name in &missing {
         let value =
             codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
-        request_with_retries(
-            node,
-            Method::PUT,
-            &format!("/v1/app/secrets/{name}"),
-            &json!({ "value": value }),
-        )
-        .await?;
+        let path = format!("/v1/app/secrets/{name}");
+        let body = json!({ "value": value });
+        with_retries(|| node.put(&path, &body)).await?;
     }
     Ok(missing)
 }
@@ -327,19 +316,14 @@ pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Do
 
     if !fingerprints.contains(&factory.public.fingerprint()) {
         keys.push(keys::write_public(&factory.public));
-        request_with_retries(
-            node,
-            Method::PUT,
-            &path,
-            &Document {
-                keys,
-                read,
-                write,
-                rate: Some(rate),
-                volume: None,
-            },
-        )
-        .await?;
+        let document = Document {
+            keys,
+            read,
+            write,
+            rate: Some(rate),
+            volume: None,
+        };
+        with_retries(|| node.put(&path, &document)).await?;
     }
     Ok(())
 }

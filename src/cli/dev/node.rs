@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use hyper::Method;
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 
 use super::log::NodeLog;
 use super::{DevArguments, NODES_MAX};
-use crate::client::{Client, Target};
+use crate::client::Client;
 use crate::output::{self, Done, Failure};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
@@ -22,7 +21,6 @@ use ringfort_cluster::members::Liveness;
 use ringfort_config as config;
 use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::supervisor;
-use ringfort_net::client::full_body;
 use ringfort_proto::alarm_code::Code;
 use ringfort_store::data_dir;
 
@@ -118,7 +116,7 @@ impl DevNode {
     }
 
     pub(super) fn control_client(&self) -> Client {
-        Client::new(Target::Socket(config::control_socket_of(&self.data)), None)
+        Client::for_socket(config::control_socket_of(&self.data))
     }
 
     pub(super) fn pid(&self) -> Option<u32> {
@@ -335,11 +333,7 @@ async fn wait_until_ready(control_client: &Client, pid: Option<u32>) -> Result<(
 /// Checks that the responding node is ready, and is the one that this command started. Another node
 /// on the same data directory would respond too.
 async fn check_ready(control_client: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    control_client
-        .send(Method::GET, "/readyz", &[], full_body(""))
-        .await?
-        .bytes()
-        .await?;
+    control_client.get_bytes("/readyz").await?;
     let status: Status = control_client.get("/v1/status").await?;
     let worker = i32::try_from(status.worker_pid).ok();
 

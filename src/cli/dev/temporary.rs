@@ -3,15 +3,13 @@
 
 use std::path::Path;
 
-use hyper::Method;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use super::node::{self, DevNode};
-use super::{app, pages, with_retries};
+use super::{app, pages};
 use crate::client::{Client, Target, escape};
-use crate::deploy::send_package;
 use crate::output::{Done, Failure, read};
 use ringfort_api::admin::CreatedSignInLink;
 use ringfort_apps::package::Package;
@@ -19,7 +17,6 @@ use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_diagnostics::status::Status;
 use ringfort_features::fleets::jwt::Factory;
-use ringfort_net::client::full_body;
 use ringfort_runtime::drill;
 use ringfort_store::data_dir;
 
@@ -71,15 +68,7 @@ impl TemporaryNode {
         let Status { addresses, .. } = owner.get("/v1/status").await?;
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
-        with_retries(|| {
-            send_package(
-                &owner,
-                Method::PUT,
-                "/v1/app?no_rollback=true",
-                &package.bytes,
-            )
-        })
-        .await?;
+        app::deploy(&owner, &package.bytes).await?;
 
         let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
         for fleet in package.manifest.fleets.keys() {
@@ -105,7 +94,7 @@ impl TemporaryNode {
         let token = self
             .factory
             .token_with_claims(fleet, id, None, claims)
-            .map_err(|reason| Failure::new(Exit::BadData, reason))?;
+            .map_err(Failure::bad_data)?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
     }
 
@@ -120,20 +109,16 @@ impl TemporaryNode {
     /// Creates or changes a user, and returns the cookie of a new session.
     pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
         self.owner
-            .request_with_body(
-                Method::PUT,
-                &format!("/v1/users/{}", escape(name.as_bytes())),
-                rights,
-            )
+            .put(&format!("/v1/users/{}", escape(name.as_bytes())), rights)
             .await?;
         let link = self
             .owner
-            .request_with_body(Method::POST, "/v1/sign-in-links", &json!({ "user": name }))
+            .post("/v1/sign-in-links", &json!({ "user": name }))
             .await?;
 
         let path = read::<CreatedSignInLink>(&link)?.path;
         let response = Client::new(self.target.clone(), None)
-            .send(Method::GET, &path, &[], full_body(""))
+            .send_get(&path)
             .await?;
         let cookie = response
             .header("set-cookie")

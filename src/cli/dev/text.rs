@@ -5,7 +5,6 @@ use std::path::Path;
 use crate::client::escape;
 use crate::output::Failure;
 use crate::transfer::ImportArguments;
-use ringfort_base::exit::Exit;
 use ringfort_transfer::import::ImportReport;
 
 /// Announces the start of new nodes, of existing nodes, or of both.
@@ -77,7 +76,7 @@ pub(super) fn import_summary(
     ));
 
     if stored + unchanged == 0 {
-        Err(Failure::new(Exit::BadData, text))
+        Err(Failure::bad_data(text))
     } else {
         Ok(text)
     }

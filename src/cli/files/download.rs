@@ -174,18 +174,14 @@ impl<'d> Download<'d> {
             timeout(STALL_TIMEOUT, response.bytes())
                 .await
                 .map_err(stall_failure)??;
-            return Err(Failure::new(
-                Exit::BadData,
-                format!("the node answered {status}"),
-            ));
+            return Err(Failure::bad_data(format!("the node answered {status}")));
         }
 
         let etag_sha256 = response
             .header("etag")
             .and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
-        self.expected_sha256 = Some(etag_sha256.ok_or_else(|| {
-            Failure::new(Exit::BadData, "the response has no SHA-256 as its ETag")
-        })?);
+        let missing = || Failure::bad_data("the response has no SHA-256 as its ETag");
+        self.expected_sha256 = Some(etag_sha256.ok_or_else(missing)?);
 
         if status == StatusCode::OK && self.written > 0 {
             self.restart()?;
@@ -242,10 +238,9 @@ impl<'d> Download<'d> {
             .clear()
             .map_err(|error| Failure::io(self.file.display(), &error))?;
         if !is_cleared || self.restarts > RESTARTS_MAX {
-            return Err(Failure::new(
-                Exit::BadData,
-                format!("{reason}; the download is not usable; run the command again"),
-            ));
+            return Err(Failure::bad_data(format!(
+                "{reason}; the download is not usable; run the command again"
+            )));
         }
 
         self.progress

@@ -43,16 +43,9 @@ pub(super) fn announce() {
 /// into that file.
 pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFile>, Failure> {
     let active_file = config::default_file_for(Path::new(config::INSTALLED_DATA));
-    let listen = Some(options.listen.join(",")).filter(|listen| !listen.is_empty());
-    let given = [
-        ("listen", listen.as_ref()),
-        ("name", options.name.as_ref()),
-        ("zone", options.zone.as_ref()),
-    ];
-    let given: Vec<(&'static str, String)> = given
-        .into_iter()
-        .filter_map(|(key, value)| Some((key, value?.clone())))
-        .collect();
+    let mut given = options.given_keys();
+    // An empty `--listen` keeps the address of the package's file.
+    given.retain(|(key, value)| *key != "listen" || !value.is_empty());
 
     let refused = |error| Failure::new(Exit::Config, format!("{error}; nothing was changed"));
     let requested = Config::load(None, std::iter::empty(), &given).map_err(refused)?;
@@ -63,11 +56,7 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
         .iter()
         .any(|url| is_privileged_port(&url.to_string()))
     {
-        files.push(InstallFile {
-            path: LOW_PORT,
-            mode: 0o644,
-            bytes: LOW_PORT_RIGHTS.into(),
-        });
+        files.push(InstallFile::public(LOW_PORT, LOW_PORT_RIGHTS.into()));
     }
 
     if given.is_empty() {
@@ -95,11 +84,7 @@ pub(super) fn install_files(options: &InstallArguments) -> Result<Vec<InstallFil
         Failure::new(Exit::Config, format!("{why}; nothing was changed"))
     })?;
 
-    files.push(InstallFile {
-        path: config::DEFAULT_FILE,
-        mode: 0o644,
-        bytes: text.into_bytes(),
-    });
+    files.push(InstallFile::public(config::DEFAULT_FILE, text.into_bytes()));
     Ok(files)
 }
 

@@ -223,11 +223,7 @@ fn write_generated(path: &'static str, mut bytes: Vec<u8>) -> io::Result<()> {
 
     write(
         Path::new(path),
-        &InstallFile {
-            path,
-            mode: 0o644,
-            bytes,
-        },
+        &InstallFile::public(path, bytes),
         &mut Vec::new(),
     )
     .map(drop)

@@ -50,7 +50,7 @@ pub fn uninstall(options: &UninstallArguments) -> Done {
         let why = format!(
             "this machine is called {name}: `--confirm {name}` deletes its data; nothing was changed"
         );
-        return Err(Failure::new(Exit::Usage, why));
+        return Err(Failure::usage(why));
     }
 
     systemctl(&["disable", "--now", "--quiet", "ringfort"])?;
@@ -87,7 +87,7 @@ fn remove_files_shadowing_package(options: &UninstallArguments) -> Done {
         Ok(_) | Err(_) => {
             let why = "Ringfort came as a Debian package: `apt remove ringfort` removes it and keeps the data, `apt purge \
                    ringfort` deletes the data too; nothing was changed";
-            return Err(Failure::new(Exit::Usage, why));
+            return Err(Failure::usage(why));
         }
     };
 

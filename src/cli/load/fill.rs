@@ -12,7 +12,6 @@ use indicatif::ProgressBar;
 use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Failure, read};
-use ringfort_base::exit::Exit;
 use ringfort_transfer::import::ImportReport;
 
 /// The number of rows in one chunk of the request body.
@@ -56,7 +55,7 @@ pub async fn fill(client: &Client, bucket: &str, devices: u64, size: usize) -> R
     if rejected > 0 {
         let message =
             format!("the node rejected {rejected} of {devices} values; the others are stored");
-        return Err(Failure::new(Exit::BadData, message));
+        return Err(Failure::bad_data(message));
     }
     Ok(())
 }

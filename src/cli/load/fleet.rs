@@ -1,7 +1,5 @@
 //! A fleet for one load run. Its private key exists only in this process.
 
-use hyper::Method;
-
 use crate::client::{Client, Target};
 use crate::output::{self, Failure};
 use ringfort_base::exit::Exit;
@@ -22,8 +20,7 @@ fn internal(why: impl ToString) -> Failure {
 impl Fleet {
     pub async fn create(client: &Client, bucket: &str) -> Result<Self, Failure> {
         if matches!(client.target(), Target::Socket(_)) {
-            return Err(Failure::new(
-                Exit::Usage,
+            return Err(Failure::usage(
                 "--fleet needs --url and a token, because the control socket checks no tokens",
             ));
         }
@@ -43,7 +40,7 @@ impl Fleet {
         };
 
         client
-            .request_with_body(Method::PUT, &format!("/v1/fleets/{name}"), &definition)
+            .put(&format!("/v1/fleets/{name}"), &definition)
             .await?;
         Ok(Self { name, factory })
     }
@@ -61,7 +58,7 @@ impl Fleet {
 
     pub async fn remove(&self, client: &Client) {
         if client
-            .request(Method::DELETE, &format!("/v1/fleets/{}", self.name))
+            .delete(&format!("/v1/fleets/{}", self.name))
             .await
             .is_err()
         {

@@ -262,30 +262,16 @@ impl<'a> LoadRun<'a> {
 
         let mut tally = self.tally.borrow_mut();
         let error = match result {
-            Ok(Ok(ResponseSummary {
-                status: 200 | 300,
-                bytes,
-                next_connection,
-            })) => {
-                tally.answered(operation, latency, bytes);
-                return next_connection;
-            }
-            Ok(Ok(ResponseSummary {
-                status: 404,
-                next_connection,
-                ..
-            })) if operation == Operation::Read => {
-                tally.answered(operation, latency, 0);
-                tally.record_absent(operation);
-                return next_connection;
-            }
-            Ok(Ok(ResponseSummary {
-                status,
-                next_connection,
-                ..
-            })) => {
-                tally.failed(operation, RequestError::Status(status));
-                return next_connection;
+            Ok(Ok(response)) => {
+                match response.status {
+                    200 | 300 => tally.answered(operation, latency, response.bytes),
+                    404 if operation == Operation::Read => {
+                        tally.answered(operation, latency, 0);
+                        tally.record_absent(operation);
+                    }
+                    status => tally.failed(operation, RequestError::Status(status)),
+                }
+                return response.next_connection;
             }
             Ok(Err(_broken)) => RequestError::Broken,
             Err(_elapsed) => RequestError::TimedOut,

@@ -1,7 +1,6 @@
 //! `ringfort queue show`, `create`, `set` and `rm`. A queue is a bucket of kind `queue`.
 
 use clap::Subcommand;
-use hyper::Method;
 use serde_json::json;
 
 use super::queue_api_path;
@@ -47,13 +46,11 @@ pub enum ManageCommand {
 
 pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool) -> Done {
     match command {
-        ManageCommand::Show { queue } => output::answer(
-            &client
-                .request(Method::GET, &queue_api_path(queue, "", &[]))
-                .await?,
-            as_json,
-            print_queue,
-        ),
+        ManageCommand::Show { queue } => {
+            client
+                .show(&queue_api_path(queue, "", &[]), as_json, print_queue)
+                .await
+        }
         ManageCommand::Create { queue, n } => {
             require_unused(client, queue).await?;
             let definition = json!({ "kind": Kind::Queue, "n": n });
@@ -77,7 +74,7 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
                 queue,
             )?;
 
-            client.request(Method::DELETE, &bucket::path(queue)).await?;
+            client.delete(&bucket::path(queue)).await?;
             output::note(format_args!("queue {queue} and all its jobs are removed"));
             Ok(())
         }
@@ -89,7 +86,7 @@ async fn require_unused(client: &Client, name: &str) -> Done {
         Some(kind) => {
             let message =
                 format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
-            Err(Failure::new(Exit::BadData, message))
+            Err(Failure::bad_data(message))
         }
         None => Ok(()),
     }
@@ -102,7 +99,7 @@ async fn require_queue(client: &Client, name: &str) -> Done {
         Some(kind) => {
             let message =
                 format!("`{name}` is a bucket of kind {kind}, not a queue; nothing was changed");
-            Err(Failure::new(Exit::BadData, message))
+            Err(Failure::bad_data(message))
         }
         None => Err(Failure::not_found("queue", name)),
     }

@@ -545,12 +545,7 @@ impl Worker<'_> {
         sent: BootTime,
         stop_signals: &mut StopSignals,
     ) -> Result<Option<TakenJob>, Failure> {
-        let incomplete = || {
-            Failure::new(
-                Exit::BadData,
-                "the response has a job without a receipt or a body",
-            )
-        };
+        let incomplete = || Failure::bad_data("the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
         let time_left =

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::ids::IdFile;
 use super::{SinkName, events};
-use crate::client::{Client, escape};
+use crate::client::{Client, escape, with_query};
 use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::table::print_table;
@@ -57,19 +57,8 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
         ("from", from.as_deref().or(oldest.as_deref())),
         ("to", to.as_deref()),
     ];
-    let bounds = bounds
-        .into_iter()
-        .filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
-
-    let response = client
-        .request(
-            Method::GET,
-            &sink.path(&format!(
-                "/balance?{}",
-                bounds.collect::<Vec<_>>().join("&")
-            )),
-        )
-        .await?;
+    let path = with_query(&sink.path("/balance"), &bounds);
+    let response = client.request(Method::GET, &path).await?;
 
     if let Some(have) = have {
         return compare(

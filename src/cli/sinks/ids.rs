@@ -6,7 +6,6 @@ use std::path::Path;
 use crate::output::Failure;
 use crate::secret;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError};
-use ringfort_base::exit::Exit;
 use ringfort_base::text;
 use ringfort_proto::change_log::entry;
 
@@ -26,10 +25,9 @@ impl IdFile {
         let mut bytes = secret::read_whole(path, FILE_BYTES_MAX)?;
         if bytes.starts_with(GZIP_MAGIC) {
             bytes = compressed::gunzip(&bytes, FILE_BYTES_MAX).map_err(|error| match error {
-                GunzipError::TooLarge => Failure::new(
-                    Exit::BadData,
-                    format!("{name} has more than 1 GiB; nothing was sent"),
-                ),
+                GunzipError::TooLarge => {
+                    Failure::bad_data(format!("{name} has more than 1 GiB; nothing was sent"))
+                }
                 GunzipError::Damaged(error) => Failure::io(&name, &error),
             })?;
         }
@@ -67,7 +65,7 @@ impl IdFile {
                     self.name,
                     line_index + 1
                 );
-                return Err(Failure::new(Exit::BadData, message));
+                return Err(Failure::bad_data(message));
             }
         }
         Ok(ids)

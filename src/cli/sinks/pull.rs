@@ -170,12 +170,7 @@ impl Consumer<'_> {
             .request(method, suffix, "")
             .await
             .map_err(|(_, failure)| failure)?;
-        serde_json::from_slice(&bytes).map_err(|error| {
-            Failure::new(
-                Exit::BadData,
-                format!("the answer is not understood: {error}"),
-            )
-        })
+        output::parse(&bytes)
     }
 
     /// Repeats a request while the machine is away or busy.

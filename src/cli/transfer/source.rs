@@ -5,7 +5,6 @@ use std::path::Path;
 
 use crate::output::Failure;
 use crate::transfer::{FileFormat, ImportArguments, format_by_extension};
-use ringfort_base::exit::Exit;
 use ringfort_base::{compressed, user_file};
 use ringfort_transfer::import::rows::Format;
 use ringfort_transfer::import::text::ZIP_MAGIC;
@@ -52,10 +51,7 @@ impl ImportFile {
                 .extension()
                 .is_some_and(|it| it.eq_ignore_ascii_case("json"))
         {
-            return Err(Failure::new(
-                Exit::BadData,
-                format!("{} is empty", path.display()),
-            ));
+            return Err(Failure::bad_data(format!("{} is empty", path.display())));
         }
 
         if let Some(format) = arguments.format.or_else(|| format_by_extension(path)) {
@@ -71,17 +67,14 @@ impl ImportFile {
         read.map_err(|error| Failure::io(path.display(), &error))?;
 
         let format = Format::from_content(&sample).map(FileFormat::from);
-        let format = format
-            .map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
+        let format =
+            format.map_err(|error| Failure::bad_data(format!("{}: {error}", path.display())))?;
         if compressed::inner_extension(path).is_some()
             && !user_file::is_stream(path)
             && !sample.starts_with(ZIP_MAGIC)
         {
             let advice = "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
-            return Err(Failure::new(
-                Exit::Usage,
-                format!("{}: {advice}", path.display()),
-            ));
+            return Err(Failure::usage(format!("{}: {advice}", path.display())));
         }
 
         source.reader = Box::new(Cursor::new(sample).chain(source.reader));

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use hyper::{Method, StatusCode};
+use hyper::StatusCode;
 use serde_json::Value;
 
 use ringfort_base::exit::Exit;
@@ -165,14 +165,7 @@ async fn check_health(
 }
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
-    let request = async {
-        client
-            .send(Method::GET, path, &[], ringfort_net::client::full_body(""))
-            .await?
-            .bytes()
-            .await
-    };
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.get_bytes(path)).await;
     let response = response.map_err(|_late| {
         Failure::new(
             Exit::Unavailable,
@@ -233,8 +226,7 @@ async fn read_first_key(client: &Client) -> Result<(), ProbationError> {
     };
 
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
-    let request = client.send(Method::GET, &path, &[], ringfort_net::client::full_body(""));
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, request)
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send_get(&path))
         .await
         .map_err(|_late| ProbationError::ReadTimedOut)?;
     let status = response?.head.status;

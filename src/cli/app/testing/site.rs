@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -43,10 +43,6 @@ pub(super) struct TestEnvironment {
     sessions: tokio::sync::Mutex<BTreeMap<String, (Value, String)>>,
 }
 
-fn invalid(reason: impl ToString) -> Failure {
-    Failure::new(Exit::BadData, reason.to_string())
-}
-
 fn json_response(status: StatusCode, document: &Value) -> Response<Bytes> {
     let mut response = Response::new(document.to_string().into());
     *response.status_mut() = status;
@@ -60,7 +56,7 @@ impl TestEnvironment {
         for server in app.manifest.server_names() {
             let address = json!({ "url": format!("{}/{server}", mocks.url) });
             node.owner
-                .request_with_body(Method::PUT, &format!("/v1/app/servers/{server}"), &address)
+                .put(&format!("/v1/app/servers/{server}"), &address)
                 .await?;
         }
 
@@ -76,11 +72,7 @@ impl TestEnvironment {
             if definition.call.as_deref().and_then(export_of).is_some() {
                 definition.late = Some(TASK_LATENESS_MAX.to_owned());
                 node.owner
-                    .request_with_body(
-                        Method::PUT,
-                        &format!("/v1/tasks/{name}"),
-                        &json!(definition),
-                    )
+                    .put(&format!("/v1/tasks/{name}"), &json!(definition))
                     .await?;
             }
         }
@@ -124,18 +116,20 @@ impl TestEnvironment {
                 return forward(&self.node.owner, &join(path), request, &[]).await;
             }
             ["device", fleet, ..] if !self.app.manifest.fleets.contains_key(*fleet) => {
-                return Err(invalid(format!("app.toml declares no fleet `{fleet}`")));
+                return Err(Failure::bad_data(format!(
+                    "app.toml declares no fleet `{fleet}`"
+                )));
             }
             ["device", fleet, id, claims, path @ ..] => {
                 let device = self.node.device(
                     fleet,
                     &decode(id),
-                    &serde_json::from_str(&decode(claims)).map_err(invalid)?,
+                    &serde_json::from_str(&decode(claims)).map_err(Failure::bad_data)?,
                 )?;
                 return forward(&device, &join(path), request, &[]).await;
             }
             ["user" | "visitor", ..] if self.app.manifest.web.is_none() => {
-                return Err(invalid(
+                return Err(Failure::bad_data(
                     "app.toml has no [web], so the app has no users or visitors",
                 ));
             }
@@ -143,7 +137,7 @@ impl TestEnvironment {
                 let cookie = self
                     .cookie(
                         &decode(name),
-                        serde_json::from_str(&decode(rights)).map_err(invalid)?,
+                        serde_json::from_str(&decode(rights)).map_err(Failure::bad_data)?,
                     )
                     .await?;
                 let headers = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
@@ -153,16 +147,16 @@ impl TestEnvironment {
                 return forward(&self.node.browser().await?, &join(path), request, &[]).await;
             }
             ["advance"] => self
-                .advance_clock(serde_json::from_slice(request.body()).map_err(invalid)?)
+                .advance_clock(serde_json::from_slice(request.body()).map_err(Failure::bad_data)?)
                 .await?
                 .into(),
             ["request"] => self.mocks.next_request().await,
             ["response"] => {
                 self.mocks
-                    .respond(serde_json::from_slice(request.body()).map_err(invalid)?);
+                    .respond(serde_json::from_slice(request.body()).map_err(Failure::bad_data)?);
                 Value::Null
             }
-            _ => return Err(invalid("there is no such path")),
+            _ => return Err(Failure::bad_data("there is no such path")),
         };
         Ok(json_response(StatusCode::OK, &document))
     }
@@ -189,8 +183,9 @@ impl TestEnvironment {
         let before = self
             .ahead_seconds
             .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
-        let ahead =
-            before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
+        let ahead = before
+            .map_err(|_too_far| Failure::bad_data("a test can advance by 3660d in all"))?
+            + seconds;
 
         let now_ms = WallTime::now().as_millis() + ahead * 1000;
         self.node.set_clock_ahead(ahead)?;
@@ -219,16 +214,12 @@ impl TestEnvironment {
     }
 
     async fn node_unix_seconds(&self) -> Result<u64, Failure> {
-        let response = self
-            .node
-            .owner
-            .send(Method::GET, "/readyz", &[], full_body(""))
-            .await?;
+        let response = self.node.owner.send_get("/readyz").await?;
         let date = httpdate::parse_http_date(response.header("date").unwrap_or_default())
-            .map_err(invalid)?;
+            .map_err(Failure::bad_data)?;
         Ok(date
             .duration_since(std::time::UNIX_EPOCH)
-            .map_err(invalid)?
+            .map_err(Failure::bad_data)?
             .as_secs())
     }
 }
@@ -246,7 +237,7 @@ async fn forward(
     let headers: Vec<_> = headers
         .chain(more_headers.iter().copied().map(Ok))
         .collect::<Result<_, _>>()
-        .map_err(invalid)?;
+        .map_err(Failure::bad_data)?;
     let mut response = client
         .send(
             request.method().clone(),
