@@ -14,6 +14,8 @@ use ringfort_proto::access::fleet::Target;
 use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::Notify;
 
+use crate::errors::out_of_range;
+use crate::kv_requests::put_action;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::codec::Blob;
 use ringfort_base::redact::Redacted;
@@ -23,7 +25,7 @@ use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{Ask, ComputationId, LastDrop, Leases, SOURCES_MAX, State, Ticket};
 use ringfort_proto::kv::key::{IndexKey, Key};
-use ringfort_proto::kv::object::{Action, coding};
+use ringfort_proto::kv::object::coding;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -95,13 +97,6 @@ pub enum Lookup {
     Computing(ComputationId),
 }
 
-fn invalid_source_error(reason: String) -> NodeError {
-    NodeError::OutOfRange {
-        field: "of",
-        reason,
-    }
-}
-
 impl Cache {
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
         Self {
@@ -128,18 +123,16 @@ impl Cache {
         sources.sort();
         sources.dedup();
         if sources.len() > SOURCES_MAX {
-            return Err(invalid_source_error(format!(
-                "a result has at most {SOURCES_MAX} sources"
-            )));
+            let reason = format!("a result has at most {SOURCES_MAX} sources");
+            return Err(out_of_range("of", reason));
         }
 
         if sources
             .iter()
             .any(|(source_bucket, key)| *source_bucket == bucket && key == id.as_bytes())
         {
-            return Err(invalid_source_error(
-                "a result cannot be its own source; keep results in another bucket".to_owned(),
-            ));
+            let reason = "a result cannot be its own source; keep results in another bucket";
+            return Err(out_of_range("of", reason));
         }
 
         if !sources
@@ -194,11 +187,8 @@ impl Cache {
             last_drop,
         }) = Ticket::decode(ticket, self.ticket_secret()?.reveal(), &key)
         else {
-            let reason = "invalid ticket for this key; GET the key for a new one".to_owned();
-            return Err(NodeError::OutOfRange {
-                field: "Ringfort-Ticket",
-                reason,
-            });
+            let reason = "invalid ticket for this key; GET the key for a new one";
+            return Err(out_of_range("Ringfort-Ticket", reason));
         };
         Ok((
             self.prepare_query(caller, (bucket, id), sources).await?,
@@ -218,14 +208,8 @@ impl Cache {
     }
 
     async fn index_key(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(
-            self.control
-                .view_with_bucket(bucket)
-                .await?
-                .named(bucket)?
-                .id,
-            key,
-        ))
+        let view = self.control.view_with_bucket(bucket).await?;
+        Ok(IndexKey::new(view.named(bucket)?.id, key))
     }
 
     /// Reads all sources, and returns a digest of their versions.
@@ -346,10 +330,7 @@ impl Cache {
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
         let content_type = coding::join(&basis.state.mark(&result.content_type), &result.coding)
-            .map_err(|error| NodeError::OutOfRange {
-                field: "Content-Encoding",
-                reason: error.to_string(),
-            })?;
+            .map_err(|error| out_of_range("Content-Encoding", error))?;
 
         let store = async {
             if self.source_state(&query).await? != basis.state
@@ -358,11 +339,7 @@ impl Cache {
                 return Ok(None);
             }
 
-            let action = Action::Put {
-                content_type,
-                body: result.body,
-                ttl_ms: None,
-            };
+            let action = put_action(content_type, result.body);
             let options = WriteOptions {
                 ttl_ms,
                 ..WriteOptions::default()

@@ -9,6 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
+use crate::errors::corrupt;
 use ringfort_base::codec::Blob;
 use ringfort_base::shared::Shared;
 use ringfort_base::time;
@@ -276,9 +277,7 @@ impl DocumentService {
     /// Returns the body of a version. For an old version this needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
         let body = self.find_body(content).await?;
-        body.ok_or_else(|| NodeError::Corrupt {
-            detail: "the body of this old version is missing".to_owned(),
-        })
+        body.ok_or_else(|| corrupt("the body of this old version is missing"))
     }
 
     /// Like [`Self::body`], but returns `None` if the body was given up after damage.

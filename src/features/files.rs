@@ -15,6 +15,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
+use crate::errors::{corrupt, out_of_range};
+use crate::kv_requests::put_action;
 use health::Health;
 use ringfort_base::backoff::Backoff;
 use ringfort_base::codec::Blob;
@@ -117,10 +119,7 @@ impl FileRef {
         }
         let reason =
             format!("it has {len} bytes, and the key of a file has at most {KEY_BYTES_MAX}");
-        Err(NodeError::OutOfRange {
-            field: "key",
-            reason,
-        })
+        Err(out_of_range("key", reason))
     }
 }
 
@@ -142,9 +141,7 @@ fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
 }
 
 fn decode_row(body: &Blob) -> Result<Row, NodeError> {
-    Row::decode(&body.0).map_err(|error| NodeError::Corrupt {
-        detail: format!("no row of a file: {error}"),
-    })
+    Row::decode(&body.0).map_err(|error| corrupt(format!("no row of a file: {error}")))
 }
 
 pub fn refusal_to_error(refusal: Refusal) -> NodeError {
@@ -374,7 +371,7 @@ impl Files {
             };
             let action = new
                 .encode()
-                .map_or(Action::Delete, |bytes| put_action(bytes.into()));
+                .map_or(Action::Delete, |bytes| put_action("", Blob(bytes.into())));
             let write = Operation::Write {
                 action,
                 condition,
@@ -435,13 +432,5 @@ impl Files {
             };
             retries.wait_or_give_up(error).await?;
         }
-    }
-}
-
-fn put_action(bytes: bytes::Bytes) -> Action {
-    Action::Put {
-        content_type: String::new(),
-        body: Blob(bytes),
-        ttl_ms: None,
     }
 }

@@ -7,6 +7,7 @@ mod trial;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::kv_requests::all_keys;
 use ringfort_base::api_enum;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{ANSWER_BUDGET, PARTITIONS};
@@ -17,7 +18,7 @@ use ringfort_proto::control::members::Member;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::index::{Definition, Index, IndexRequest, IndexResponse, Search};
-use ringfort_proto::kv::rows::{Partitions, Way};
+use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::message::{Request, Response, Why};
 use ringfort_runtime::join::join_all;
 use ringfort_store::partition::open::DiskStore;
@@ -27,8 +28,8 @@ use serde_json::json;
 
 use ringfort_base::shared::Shared;
 use ringfort_kv::Keys;
+use ringfort_kv::list::Bounds;
 use ringfort_kv::list::here::has_moved;
-use ringfort_kv::list::{Bounds, Range};
 use ringfort_proto::control::schemas::Schemas;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -144,14 +145,9 @@ impl Indexes {
     }
 
     async fn first_values(&self, bucket: &str) -> Result<Vec<Vec<u8>>, NodeError> {
-        let all = Range {
-            prefix: Vec::new(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
         let found = self
             .keys
-            .list_between(bucket, all, Bounds::default(), TRIAL_VALUES, true)
+            .list_between(bucket, all_keys(), Bounds::default(), TRIAL_VALUES, true)
             .await?;
 
         let siblings = found
@@ -197,10 +193,8 @@ impl Indexes {
         if local_definition().is_none() {
             self.control.catch_up_if_possible().await;
         }
-        let definition = local_definition().ok_or_else(|| NodeError::NotFound {
-            what: "index",
-            name: name.escape_debug().to_string(),
-        })?;
+        let definition =
+            local_definition().ok_or_else(|| NodeError::not_found("index", name.escape_debug()))?;
         Ok((bucket, definition))
     }
 
@@ -374,12 +368,7 @@ impl Indexes {
             self.store.fields().failure()?
         );
         let remedy = "Check the disk and its free space. The machine tries again every 10 s; `ringfort index ls BUCKET` shows how far it is.";
-        Some(Finding::new(
-            Code::IndexFailing,
-            me,
-            cause,
-            remedy.to_owned(),
-        ))
+        Some(Finding::new(Code::IndexFailing, me, cause, remedy))
     }
 }
 

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::errors::out_of_range;
+use crate::kv_requests::put_action;
 use crate::watch::Watches;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
@@ -199,10 +201,7 @@ impl Presence {
         value: Blob,
     ) -> Result<bool, NodeError> {
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
-            return Err(NodeError::OutOfRange {
-                field: "ttl",
-                reason: "it must be between 1s and 24h".to_owned(),
-            });
+            return Err(out_of_range("ttl", "it must be between 1s and 24h"));
         }
 
         let tracked = match self.find(bucket).await? {
@@ -312,11 +311,7 @@ impl Presence {
             return Ok(None);
         };
 
-        let put = |row: Row| Action::Put {
-            content_type: String::new(),
-            body: Blob(row.encode().into()),
-            ttl_ms: None,
-        };
+        let put = |row: Row| put_action("", Blob(row.encode().into()));
         let bucket = presence::rows_bucket(tracked.bucket);
         let action = row.map_or(Action::Delete, put);
         self.keys

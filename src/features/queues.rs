@@ -22,6 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::due::DueRows;
+use crate::errors::corrupt;
 use crate::indexes::Indexes;
 use crate::watch::Watches;
 use nested::JobRun;
@@ -154,9 +155,7 @@ fn as_queue_error(name: &str, error: NodeError) -> NodeError {
 }
 
 fn corrupt_row_error() -> NodeError {
-    NodeError::Corrupt {
-        detail: "a value in this queue is not a group of jobs".to_owned(),
-    }
+    corrupt("a value in this queue is not a group of jobs")
 }
 
 impl Queues {

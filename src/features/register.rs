@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::errors::corrupt;
+use crate::kv_requests::put_action;
 use crate::tasks::TaskService;
 use programs::Programs;
 use ringfort_base::codec::Blob;
@@ -135,18 +137,12 @@ fn register_bucket<'v>(view: &'v View, name: &str) -> Result<&'v Bucket, NodeErr
 
 fn from_json<T: serde::de::DeserializeOwned>(value: &Sibling) -> Result<T, NodeError> {
     let body = value.live(0).map_or(&[][..], |(_, body)| &body.0);
-    serde_json::from_slice(body).map_err(|error| NodeError::Corrupt {
-        detail: format!("no row of a register: {error}"),
-    })
+    serde_json::from_slice(body).map_err(|error| corrupt(format!("no row of a register: {error}")))
 }
 
 fn json_put_action(value: &impl serde::Serialize) -> Action {
     let body = Blob(serde_json::to_vec(value).unwrap_or_default().into());
-    Action::Put {
-        content_type: "application/json".to_owned(),
-        body,
-        ttl_ms: None,
-    }
+    put_action("application/json", body)
 }
 
 /// Fails once the operation's time is used up, which ends the retries on a row that keeps changing.

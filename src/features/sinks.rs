@@ -44,7 +44,7 @@ use ringfort_proto::change_log::request::{SinkRequest, SinkResponse, Status};
 use ringfort_proto::change_log::sink::{self, Document, Sink, SinkCommand};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::message::{Request, Response};
-use ringfort_proto::refusal::{Reason, invalid_field};
+use ringfort_proto::refusal::Reason;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::sink_id::SinkId;
 use ringfort_runtime::Runtime;
@@ -58,6 +58,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_store::partition::open::DiskStore;
 
 use crate::app_jobs::AppJobs;
+use crate::errors::invalid;
 use ringfort_runtime::outcomes::Outcomes;
 
 pub const BATCH_EVENTS_MAX: usize = pace::ENTRIES_MAX;
@@ -122,8 +123,18 @@ fn feeds_of(state: &State, sink: &Sink) -> Vec<BucketFeed> {
     sink.feeds.iter().filter_map(bucket_feed).collect()
 }
 
-fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
-    invalid_field(field, why).into()
+/// The feeds of the sink with this name, or none if there is no such sink.
+fn feeds_by_name(state: &State, name: &str) -> Vec<BucketFeed> {
+    state
+        .sink(name)
+        .map(|sink| feeds_of(state, sink))
+        .unwrap_or_default()
+}
+
+/// All sinks in the order of their names, without the link to the second site.
+fn user_sinks(state: &State) -> impl Iterator<Item = (&String, &Sink)> {
+    let sinks = &state.sections.sinks.by_name;
+    sinks.iter().filter(|(name, _)| *name != sink::SITE)
 }
 
 /// Whether a caller may define sinks. A sink sends values out, so `operate` is not enough.

@@ -26,7 +26,7 @@ use ringfort_kv::entries::Unsent;
 #[cfg(doc)]
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::level::Level;
-use ringfort_proto::refusal::{Reason, invalid_field};
+use ringfort_proto::refusal::Reason;
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{self, Frame};
 use ringfort_runtime::Runtime;
@@ -136,8 +136,4 @@ fn failed(why: impl Into<String>) -> NodeError {
 
 fn unexpected() -> NodeError {
     failed("the other site's answer does not fit the question")
-}
-
-fn invalid(field: &str, why: impl std::fmt::Display) -> NodeError {
-    invalid_field(field, why).into()
 }

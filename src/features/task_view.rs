@@ -11,6 +11,9 @@ use ringfort_proto::tasks::ledger::{Row, Try};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::{Run, Task};
 
+/// The most tasks or sources that one alarm names.
+const NAMED_MAX: usize = 5;
+
 /// A task. One that runs on each node shows the runs of the node that handles the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Task")]
@@ -225,4 +228,11 @@ impl TaskView {
     pub fn by(&self) -> Option<&str> {
         self.run.as_ref().or(self.last.as_ref())?.by.as_deref()
     }
+}
+
+/// Joins the sentences about the first failed tasks or sources for an alarm, and counts the rest.
+pub(crate) fn describe_failures(sentences: impl ExactSizeIterator<Item = String>) -> String {
+    let count = sentences.len();
+    let more = (count > NAMED_MAX).then(|| format!("{} more failed.", count - NAMED_MAX));
+    Vec::from_iter(sentences.take(NAMED_MAX).chain(more)).join(" ")
 }

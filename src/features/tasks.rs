@@ -421,19 +421,10 @@ impl TaskService {
 
     async fn request_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
         let leader_timeout = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
-        let steady_ms = SteadyTime::now().as_millis();
-        let left_ms = time::millis(leader_timeout);
-        let request = Request::Task(Box::new(request));
-        let body = RequestFrame {
-            epoch: 0,
-            view: 0,
-            steady_ms,
-            left_ms,
-            floor: 0,
-            stamp: self.cluster.stamp(),
-            request,
-        }
-        .encode();
+        let frame = self
+            .cluster
+            .frame(Request::Task(Box::new(request)), leader_timeout);
+        let body = RequestFrame { view: 0, ..frame }.encode();
 
         let mut response = self
             .cluster

@@ -67,6 +67,23 @@ struct Clients {
     waited_at: SteadyTime,
 }
 
+impl Clients {
+    fn waiting_requests(&self) -> usize {
+        self.waiters
+            .values()
+            .map(watch::Sender::receiver_count)
+            .sum()
+    }
+
+    fn publish(&mut self, key: &[u8], change: event::Change, now_ms: u64) {
+        let bytes = change.approx_size();
+        self.audience
+            .publish(key, Arc::new(change), bytes, now_ms, |signal| {
+                signal.send_replace(())
+            });
+    }
+}
+
 impl Watches {
     pub fn new(runtime: &Runtime, keys: Keys) -> Self {
         Self {
@@ -82,12 +99,8 @@ impl Watches {
 
     /// Returns the id of a bucket that may be watched.
     async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
-        Ok(self
-            .control
-            .view_with_bucket(bucket)
-            .await?
-            .of_any_kind(bucket)?
-            .id)
+        let view = self.control.view_with_bucket(bucket).await?;
+        Ok(view.of_any_kind(bucket)?.id)
     }
 
     /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch
@@ -175,12 +188,7 @@ impl Subsystem for Watches {
         let level = |(name, bucket): (&String, &Bucket)| {
             let watched = self.buckets.lock().get(&bucket.id)?.clone();
             let clients = watched.clients.lock();
-            let count = clients.audience.clients()
-                + clients
-                    .waiters
-                    .values()
-                    .map(watch::Sender::receiver_count)
-                    .sum::<usize>();
+            let count = clients.audience.clients() + clients.waiting_requests();
             Some((
                 Series::new("watchers", ("bucket", name), PRESENT, Measure::Level),
                 count as u64,
@@ -219,13 +227,7 @@ impl Subsystem for Watches {
             gauge(
                 "ringfort_long_polls",
                 "Waits for one key.",
-                sum(|clients| {
-                    clients
-                        .waiters
-                        .values()
-                        .map(watch::Sender::receiver_count)
-                        .sum()
-                }),
+                sum(Clients::waiting_requests),
             ),
             gauge(
                 "ringfort_watch_events_total",

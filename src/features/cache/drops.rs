@@ -3,6 +3,7 @@
 //! the outdated result.
 
 use super::{Cache, CacheQuery, ComputationBasis};
+use crate::kv_requests::put_action;
 use ringfort_base::codec::Blob;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::cache::{DROPS_BUCKET, LastDrop};
@@ -112,11 +113,7 @@ impl Cache {
         Box::pin(self.create_marker_bucket(caller)).await;
 
         let view = self.control.view();
-        let put_marker = Action::Put {
-            content_type: String::new(),
-            body: Blob::default(),
-            ttl_ms: None,
-        };
+        let put_marker = put_action("", Blob::default());
         let marked = match self.marker_bucket(&bucket) {
             Some(marker_bucket) => {
                 Box::pin(

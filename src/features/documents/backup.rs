@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::DocumentService;
 use ringfort_base::codec::{self, Blob};
+use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
 use ringfort_proto::documents::{Content, DocumentCommand, Version};
 use ringfort_runtime::caller::Caller;
@@ -36,16 +37,7 @@ impl DocumentService {
         version: &Version,
         sealed_ms: u64,
     ) -> Result<SavedVersion, NodeError> {
-        let Version {
-            number,
-            from_ms,
-            made_ms,
-            author,
-            was_staged: staged,
-            is_cancelled: cancelled,
-            content,
-        } = version.clone();
-        let (content, lost) = match content {
+        let (content, lost) = match version.content.clone() {
             None => (None, None),
             Some(content) => match self.find_body(&content).await? {
                 Some(body) => (Some((content.content_type, codec::base64(&body.0))), None),
@@ -55,13 +47,13 @@ impl DocumentService {
 
         Ok(SavedVersion {
             document: name.to_owned(),
-            number,
-            from_ms,
-            made_ms,
+            number: version.number,
+            from_ms: version.from_ms,
+            made_ms: version.made_ms,
             sealed_ms,
-            author,
-            staged,
-            cancelled,
+            author: version.author.clone(),
+            staged: version.was_staged,
+            cancelled: version.is_cancelled,
             content,
             lost,
         })
@@ -115,23 +107,17 @@ impl DocumentService {
                 .is_some_and(|known| known.is_copy_of(&version)));
         }
 
-        let command = DocumentCommand::Restore {
+        let command = Command::Document(DocumentCommand::Restore {
             name,
             version: Box::new(version),
             sealed_ms,
-        };
+        });
         // Audit only the first version of each document, because a long history would push all
         // other entries out of the audit.
         if previous == 0 {
-            self.control
-                .submit(caller, Command::Document(command))
-                .await?;
+            self.control.submit(caller, command).await?;
         } else {
-            ringfort_control::consensus::Consensus::propose(
-                &self.control.group,
-                Command::Document(command),
-            )
-            .await?;
+            self.control.group.propose(command).await?;
         }
 
         // Archive after each version, so that the control state never holds all old bodies.

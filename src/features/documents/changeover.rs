@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CLOCK_POLL_MS, DocumentService};
+use crate::kv_requests::put_action;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::control::Command;
 use ringfort_proto::documents::{BUCKET, DocumentCommand};
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::Action;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_runtime::worker::{Stop, Wake, Worker};
@@ -38,18 +38,9 @@ impl DocumentService {
                 continue;
             };
 
-            let action = Action::Put {
-                content_type: String::new(),
-                body: body.clone(),
-                ttl_ms: None,
-            };
-            Box::pin(self.keys.put_internal(
-                &view,
-                bucket,
-                &Key::new(content.key().into_bytes())?,
-                action,
-            ))
-            .await?;
+            let key = Key::new(content.key().into_bytes())?;
+            let action = put_action("", body.clone());
+            Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
 
             let command = DocumentCommand::Archive {
                 name: name.clone(),

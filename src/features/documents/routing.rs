@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::DocumentService;
+use crate::errors::corrupt;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{Content, routes};
 use ringfort_runtime::error::NodeError;
@@ -40,9 +41,7 @@ impl DocumentService {
     }
 
     pub async fn table_of(&self, content: &Content) -> Result<Table, NodeError> {
-        Table::parse(&self.body(content).await?.0).map_err(|error| NodeError::Corrupt {
-            detail: error.to_string(),
-        })
+        Table::parse(&self.body(content).await?.0).map_err(corrupt)
     }
 
     /// The buckets that the rules of a table name and that do not exist.

@@ -14,13 +14,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
 use super::{FileRef, Files, Retries};
+use crate::errors::corrupt;
+use crate::kv_requests::forward_range;
 use ringfort_base::time;
-use ringfort_kv::list;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::files::{CHUNK_BYTES, Chunk, Version, chunk_count};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -249,11 +249,7 @@ impl Download {
             chunk = body_of((found == key.user_key()).then(|| Arc::new(object.clone())));
             false
         };
-        let range = list::Range {
-            prefix: key.user_key().to_vec(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
+        let range = forward_range(key.user_key(), "");
         self.files
             .keys
             .visit_objects_at(Some(snapshot), key.bucket(), range, 1, take_first)
@@ -284,8 +280,6 @@ impl Download {
     }
 
     fn report_damage(&self) -> NodeError {
-        NodeError::Corrupt {
-            detail: self.files.health.record_damage(&self.file, &self.version),
-        }
+        corrupt(self.files.health.record_damage(&self.file, &self.version))
     }
 }

@@ -95,13 +95,6 @@ impl Files {
 
 impl Subsystem for Files {
     fn gauges(&self) -> Vec<Gauge> {
-        let Health {
-            uploads,
-            broken_uploads,
-            read_bytes,
-            deleted_chunks,
-            ..
-        } = &self.health;
         let open = |name, help, count: usize| Gauge {
             name,
             help,
@@ -131,22 +124,22 @@ impl Subsystem for Files {
             total(
                 "ringfort_file_uploads_total",
                 "Files that were stored through this machine.",
-                uploads,
+                &self.health.uploads,
             ),
             total(
                 "ringfort_file_uploads_broken_total",
                 "Uploads that began and did not finish.",
-                broken_uploads,
+                &self.health.broken_uploads,
             ),
             total(
                 "ringfort_file_read_bytes_total",
                 "Bytes of files read for downloads and backups.",
-                read_bytes,
+                &self.health.read_bytes,
             ),
             total(
                 "ringfort_file_chunks_deleted_total",
                 "Deleted chunks of old or broken uploads.",
-                deleted_chunks,
+                &self.health.deleted_chunks,
             ),
             total(
                 "ringfort_file_partitions_unsearched",
@@ -182,22 +175,14 @@ impl Subsystem for Files {
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
-        let Health {
-            uploads,
-            broken_uploads,
-            read_bytes,
-            deleted_chunks,
-            failed_sweeps,
-            ..
-        } = &self.health;
         Some(BundlePart::new("files", async move {
             json!({
                 "downloads_open": self.permits.downloads_now(),
-                "uploads": uploads,
-                "broken_uploads": broken_uploads,
-                "read_bytes": read_bytes,
-                "deleted_chunks": deleted_chunks,
-                "failed_sweeps": failed_sweeps,
+                "uploads": self.health.uploads,
+                "broken_uploads": self.health.broken_uploads,
+                "read_bytes": self.health.read_bytes,
+                "deleted_chunks": self.health.deleted_chunks,
+                "failed_sweeps": self.health.failed_sweeps,
                 "failed_collections": self.health.failed_collections,
                 "chunk_bytes": self.store.chunk_bytes(),
             })

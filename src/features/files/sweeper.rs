@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::{TryStreamExt, stream};
 
 use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, decode_stored_row};
+use crate::errors::corrupt;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
 use ringfort_proto::files::{Chunk, Edit, Extent};
@@ -215,9 +216,7 @@ impl Files {
         {
             let mut listed = BTreeMap::<Key, Vec<Chunk>>::new();
             for (key, ()) in keys {
-                let unreadable = || NodeError::Corrupt {
-                    detail: "the key of a chunk is too short".to_owned(),
-                };
+                let unreadable = || corrupt("the key of a chunk is too short");
                 let (chunk, file) = Chunk::parse(&key).ok_or_else(unreadable)?;
                 listed.entry(file).or_default().push(chunk);
             }

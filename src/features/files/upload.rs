@@ -11,10 +11,10 @@ use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use tokio::time::timeout;
 
-use super::{
-    CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient, put_action,
-};
+use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient};
+use crate::kv_requests::put_action;
 use ringfort_base::checksum::Running;
+use ringfort_base::codec::Blob;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::files::{
     CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS,
@@ -240,7 +240,7 @@ impl Upload {
         let concurrency = (CONCURRENT_WRITES_MAX / files.permits.uploads_now().max(1)).max(1);
         pin!(chunks)
             .try_for_each_concurrent(concurrency, |(chunk, bytes)| {
-                files.write_chunk(&file, chunk, put_action(bytes))
+                files.write_chunk(&file, chunk, put_action("", Blob(bytes)))
             })
             .await
     }

@@ -2,15 +2,14 @@
 
 use std::ops::Bound;
 
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::level::Level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Fleets, keys};
+use crate::kv_requests::forward_range;
 use crate::presence::view::Present;
 use ringfort_base::{schema, time};
-use ringfort_kv::list::Range;
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
@@ -148,14 +147,8 @@ impl PatternView {
 }
 
 impl FleetView {
-    fn of(
-        state: &State,
-        name: &str,
-        Fleet {
-            definition,
-            blocked,
-        }: &Fleet,
-    ) -> Self {
+    fn of(state: &State, name: &str, fleet: &Fleet) -> Self {
+        let definition = &fleet.definition;
         let Document {
             keys, read, write, ..
         } = Document::of(definition);
@@ -171,7 +164,7 @@ impl FleetView {
             write,
             rate: definition.rate,
             volume: state.fleet_volume(name),
-            blocked: blocked.len(),
+            blocked: fleet.blocked.len(),
             warnings: state.warnings_of_fleet(definition),
         }
     }
@@ -306,16 +299,12 @@ impl Fleets {
 
         let mut parts = Vec::new();
         // A pattern that grants both reading and writing occurs twice, but is shown once.
-        let is_first = |(index, pattern): &(usize, &Pattern)| {
-            definition.patterns().position(|it| it == *pattern) == Some(*index)
-        };
-        let device_patterns: Vec<&Pattern> = definition
-            .patterns()
-            .enumerate()
-            .filter(is_first)
-            .map(|(_, it)| it)
-            .filter(|it| it.has_id())
-            .collect();
+        let mut device_patterns: Vec<&Pattern> = Vec::new();
+        for pattern in definition.patterns() {
+            if pattern.has_id() && !device_patterns.contains(&pattern) {
+                device_patterns.push(pattern);
+            }
+        }
 
         for pattern in device_patterns {
             let area = pattern.area(id);
@@ -352,11 +341,7 @@ impl Fleets {
             is_one_key,
             ..
         } = *part;
-        let range = Range {
-            prefix: prefix.as_bytes().to_vec(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
+        let range = forward_range(prefix.as_str(), "");
         let view = |key: &[u8], size, at_ms| KeyView {
             key: String::from_utf8_lossy(key).into_owned(),
             size,
@@ -431,27 +416,19 @@ async fn set_volume(
 
 /// The lines of all fleets for a backup.
 pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
-    state.sections.fleets.iter().flat_map(
-        |(
-            name,
-            Fleet {
-                definition,
-                blocked,
+    state.sections.fleets.iter().flat_map(|(name, fleet)| {
+        let mut ids = fleet.blocked.iter();
+        // A restore treats a missing `volume` as no limit.
+        let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
+        (0..fleet.blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
+            name: name.clone(),
+            definition: Document {
+                volume,
+                ..Document::of(&fleet.definition)
             },
-        )| {
-            let mut ids = blocked.iter();
-            // A restore treats a missing `volume` as no limit.
-            let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
-            (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
-                name: name.clone(),
-                definition: Document {
-                    volume,
-                    ..Document::of(definition)
-                },
-                blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
-            })
-        },
-    )
+            blocked: ids.by_ref().take(IDS_AT_ONCE).cloned().collect(),
+        })
+    })
 }
 
 /// The commands that restore fleets, and the fleets that already exist with keys. Those keep their

@@ -22,6 +22,7 @@ use ringfort_proto::message::{Request, RequestFrame, Response, Why};
 use ringfort_runtime::join::join_all;
 
 use super::Indexes;
+use crate::errors::{corrupt, out_of_range};
 use ringfort_kv::list::walk::classes;
 use ringfort_kv::list::{Found, Listed};
 use ringfort_runtime::cluster::transport::Lane;
@@ -58,10 +59,9 @@ impl Query {
             let reason = || format!("index `{}` holds numbers, and this is none", self.index);
             text.as_ref()
                 .map(|text| {
-                    of_type.value(text).ok_or_else(|| NodeError::OutOfRange {
-                        field,
-                        reason: reason(),
-                    })
+                    of_type
+                        .value(text)
+                        .ok_or_else(|| out_of_range(field, reason()))
                 })
                 .transpose()
         };
@@ -71,10 +71,7 @@ impl Query {
                 "index `{}` holds numbers; use `from` and `before`",
                 self.index
             );
-            return Err(NodeError::OutOfRange {
-                field: "starts",
-                reason,
-            });
+            return Err(out_of_range("starts", reason));
         }
 
         Ok(Selection {
@@ -274,9 +271,9 @@ impl QueryRun<'_> {
                             .into_iter()
                             .find_map(|gap| gap.in_bucket(bucket));
                         return Err(match gap {
-                            Some(gap) if is_single_node => NodeError::Corrupt {
-                                detail: format!("partition {} has lost keys", gap.partition()),
-                            },
+                            Some(gap) if is_single_node => {
+                                corrupt(format!("partition {} has lost keys", gap.partition()))
+                            }
                             Some(_) | None => NodeError::TooFewOwners {
                                 answered: available,
                                 need,
@@ -345,29 +342,18 @@ impl QueryRun<'_> {
         });
         let cluster = &self.indexes.cluster;
         let epoch = view.state.layout.version;
-        let left_ms = self.left_ms().min(time::millis(ROWS_BUDGET));
+        let timeout = Duration::from_millis(self.left_ms().min(time::millis(ROWS_BUDGET)));
 
         let (response, control_index) = if node == cluster.who.node {
             (self.indexes.handle_request(epoch, request).await, 0)
         } else {
-            let request = Request::Index(Box::new(request));
-            let stamp = cluster.stamp();
             let frame = RequestFrame {
                 epoch,
                 view: view.index,
-                steady_ms: SteadyTime::now().as_millis(),
-                left_ms,
-                floor: 0,
-                stamp,
-                request,
+                ..cluster.frame(Request::Index(Box::new(request)), timeout)
             };
             let reply = cluster
-                .send_request(
-                    node,
-                    Lane::Requests,
-                    frame.encode(),
-                    Duration::from_millis(left_ms),
-                )
+                .send_request(node, Lane::Requests, frame.encode(), timeout)
                 .await
                 .map_err(|_no_response| None)?;
             (reply.response, reply.view)

@@ -10,15 +10,14 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::{Presence, TrackedBucket};
+use crate::kv_requests::all_keys;
 use crate::watch::event::Change;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::ROWS_MAX;
 use ringfort_base::time::{SteadyTime, WallTime};
-use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{self, Roster};
 use ringfort_proto::presence::{self, Intent, Row};
 use ringfort_runtime::error::NodeError;
@@ -155,11 +154,7 @@ impl Presence {
         tracked.table.lock().doubt_all();
 
         let mut roster = Roster::default();
-        let all = Range {
-            prefix: Vec::new(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
+        let all = all_keys();
         let read = self
             .keys
             .visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {

@@ -9,14 +9,13 @@ use serde_json::Value;
 
 use super::departures::Departure;
 use super::{Presence, TrackedBucket};
+use crate::kv_requests::forward_range;
 use ringfort_base::api_enum;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{schema, units};
-use ringfort_kv::list::Range;
 use ringfort_proto::kv::embed;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{Count, Roster};
 use ringfort_proto::presence::{self, Row};
 use ringfort_runtime::error::NodeError;
@@ -78,14 +77,6 @@ pub struct Listing {
     pub next: Option<String>,
 }
 
-fn range(prefix: &str, after: &str) -> Range {
-    Range {
-        prefix: prefix.into(),
-        after: after.into(),
-        way: Way::Forward,
-    }
-}
-
 impl Presence {
     /// The buckets that have presence.
     pub fn bucket_names(&self) -> Vec<String> {
@@ -142,7 +133,7 @@ impl Presence {
         if limit > 0 {
             let page = self.keys.visit_objects(
                 tracked.rows,
-                range(prefix, after),
+                forward_range(prefix, after),
                 limit + 1,
                 |key, object| {
                     let id = String::from_utf8_lossy(key);
@@ -200,7 +191,7 @@ impl Presence {
         let mut listed = Roster::default();
         let list = self.keys.visit_objects(
             tracked.rows,
-            range(prefix, ""),
+            forward_range(prefix, ""),
             LIST_PAGE_MAX,
             |key, object| {
                 listed.update(&String::from_utf8_lossy(key), &Row::all_of(object));

@@ -8,16 +8,15 @@ use futures_util::future::try_join_all;
 
 use super::orders::{JobsChanged, decode_stored_row};
 use super::{Queue, Queues, corrupt_row_error};
+use crate::kv_requests::{forward_range, put_action};
 use ringfort_base::codec::Blob;
-use ringfort_kv::list::Range;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map::JSON;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::paxos::operation::{Operation, etag};
-use ringfort_proto::queue::id::JobId;
+use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::row::{Job, Row};
 use ringfort_proto::queue::step::{JobCommand, Reply, Step, TargetJobs};
 use ringfort_proto::queue::{GROUP_JOBS_MAX, UNGROUPED_PREFIX, archive};
@@ -104,27 +103,16 @@ impl Queues {
         group: &str,
         job: &Job,
     ) -> Result<(), NodeError> {
-        let key = Key::new(
-            archive::key_of(&JobId {
-                job: job.id,
-                key: group.to_owned(),
-            })
-            .into(),
-        )?;
-        let body = Blob(
-            archive::row_of(job.clone())
-                .encode()
-                .ok_or_else(corrupt_row_error)?
-                .into(),
-        );
-
-        let action = Action::Put {
-            content_type: JSON.to_owned(),
-            body,
-            ttl_ms: None,
+        let id = JobId {
+            job: job.id,
+            key: group.to_owned(),
         };
+        let key = Key::new(archive::key_of(&id).into())?;
+        let row = archive::row_of(job.clone());
+        let body = Blob(row.encode().ok_or_else(corrupt_row_error)?.into());
+
         let write = Operation::Write {
-            action,
+            action: put_action(JSON, body),
             condition: Condition::None,
             name: None,
         };
@@ -190,16 +178,7 @@ impl Queues {
             }
         };
         self.keys
-            .visit_objects(
-                queue.id,
-                Range {
-                    prefix: prefix.into(),
-                    after,
-                    way: Way::Forward,
-                },
-                PAGE_ROWS,
-                visit_row,
-            )
+            .visit_objects(queue.id, forward_range(prefix, after), PAGE_ROWS, visit_row)
             .await?;
         outcome
     }
@@ -228,30 +207,17 @@ impl Queues {
     ) -> Result<JobsChanged, NodeError> {
         match (command, target) {
             (JobCommand::Cancel | JobCommand::RetryNow, _) => {
-                self.apply_command_step(queue, key, Step::Order(command, target))
-                    .await
+                self.apply_to_row(queue, key, command, target).await
             }
             (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
             (JobCommand::Drop, TargetJobs::All) => {
-                let in_row = self
-                    .apply_command_step(queue, key, Step::Order(command, target))
-                    .await?;
+                let in_row = self.apply_to_row(queue, key, command, target).await?;
                 Ok(JobsChanged {
                     jobs: in_row.jobs + self.drop_archived(queue, key).await?,
                     left: 0,
                 })
             }
-            (_, TargetJobs::One(job)) => {
-                self.apply_to_one_job(
-                    queue,
-                    &JobId {
-                        job,
-                        key: key.to_owned(),
-                    },
-                    command,
-                )
-                .await
-            }
+            (_, TargetJobs::One(job)) => self.apply_to_one_job(queue, key, job, command).await,
         }
     }
 
@@ -259,24 +225,25 @@ impl Queues {
     async fn apply_to_one_job(
         &self,
         queue: &Queue,
-        id: &JobId,
+        key: &str,
+        job: Tag,
         command: JobCommand,
     ) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
         let mut changed = self
-            .apply_command_step(
-                queue,
-                &id.key,
-                Step::Order(command, TargetJobs::One(id.job)),
-            )
+            .apply_to_row(queue, key, command, TargetJobs::One(job))
             .await?;
-        let Some(archived) = self.read_archived(queue, id).await? else {
+        let id = JobId {
+            job,
+            key: key.to_owned(),
+        };
+        let Some(archived) = self.read_archived(queue, &id).await? else {
             return Ok(changed);
         };
 
         if command == JobCommand::Retry {
             changed = self
-                .apply_command_step(queue, &id.key, Step::Revive(archived.job.to_json()))
+                .apply_command_step(queue, key, Step::Revive(archived.job.to_json()))
                 .await?;
         }
         if changed.left == 0 && self.delete_archived(&archived).await? {
@@ -285,8 +252,20 @@ impl Queues {
         Ok(changed)
     }
 
+    /// Applies a [`JobCommand`] to the row at `key`, and not to the archive.
+    pub(super) async fn apply_to_row(
+        &self,
+        queue: &Queue,
+        key: &str,
+        command: JobCommand,
+        target: TargetJobs,
+    ) -> Result<JobsChanged, NodeError> {
+        self.apply_command_step(queue, key, Step::Order(command, target))
+            .await
+    }
+
     /// Applies a step (one atomic change) that retries, drops or cancels jobs in the row at `key`.
-    pub(super) async fn apply_command_step(
+    async fn apply_command_step(
         &self,
         queue: &Queue,
         key: &str,
@@ -348,15 +327,11 @@ impl Queues {
             .await?;
         if oldest.is_empty() {
             return self
-                .apply_command_step(
-                    queue,
-                    group,
-                    Step::Order(JobCommand::Retry, TargetJobs::All),
-                )
+                .apply_to_row(queue, group, JobCommand::Retry, TargetJobs::All)
                 .await;
         }
 
-        for job in decode_stored_row(self.keys.strong().read(&key).await?.as_ref())?.dead {
+        for job in self.read_row(&key).await?.dead {
             // A job whose archived copy is in `oldest` was already counted above.
             let archived = oldest.entry((job.put, job.place, job.id)).or_default();
             if archived.is_none() {
@@ -372,15 +347,8 @@ impl Queues {
                         .await?
                 }
                 None => {
-                    self.apply_to_one_job(
-                        queue,
-                        &JobId {
-                            job: id,
-                            key: group.to_owned(),
-                        },
-                        JobCommand::Retry,
-                    )
-                    .await?
+                    self.apply_to_one_job(queue, group, id, JobCommand::Retry)
+                        .await?
                 }
             };
             if changed.left > 0 {

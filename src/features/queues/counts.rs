@@ -14,6 +14,7 @@ use serde_json::json;
 use super::blocked::BlockedGroup;
 use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
+use crate::errors::corrupt;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
@@ -196,9 +197,7 @@ impl Queues {
                     .iter()
                     .any(|gap| gap.in_bucket(queue.id).is_some());
                 if has_lost_keys {
-                    return Err(NodeError::Corrupt {
-                        detail: "the queue has lost keys".to_owned(),
-                    });
+                    return Err(corrupt("the queue has lost keys"));
                 }
                 let machine = view.state.machine_label(node);
                 return Err(NodeError::PeerUnavailable {

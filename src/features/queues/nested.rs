@@ -134,7 +134,7 @@ impl Queues {
             .map(Some)
     }
 
-    async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
+    pub(super) async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
         decode_stored_row(self.keys.strong().read(key).await?.as_ref())
     }
 

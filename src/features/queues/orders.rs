@@ -10,17 +10,16 @@ use serde::{Deserialize, Serialize};
 use super::view::{JobView, Jobs};
 use super::{Queue, Queues, check_access, corrupt_row_error};
 use crate::indexes::query::Query;
+use crate::kv_requests::all_keys;
 use ringfort_base::codec;
 use ringfort_base::search::Phrase;
-use ringfort_kv::list::Range;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::Sibling;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::level::Level;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{BACKOFF_MS_MAX, JobCommand, Step, TargetJobs};
+use ringfort_proto::queue::step::{BACKOFF_MS_MAX, JobCommand, TargetJobs};
 use ringfort_proto::queue::{DIED_FIELD, READY_FIELD, UNGROUPED_PREFIX, archive, options};
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::resource::ResourceKind;
@@ -160,8 +159,7 @@ impl JobSelection {
 impl Queues {
     pub async fn list_group_jobs(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
-        let mut row =
-            decode_stored_row(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
+        let mut row = self.read_row(&queue.key(group)?).await?;
         row.advance_to(self.cluster.time_or_own());
 
         let states: Vec<_> = row.states().collect();
@@ -176,13 +174,7 @@ impl Queues {
 
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
-        let row = decode_stored_row(
-            self.keys
-                .strong()
-                .read(&queue.key(&id.key)?)
-                .await?
-                .as_ref(),
-        )?;
+        let row = self.read_row(&queue.key(&id.key)?).await?;
         Ok(row.dead.iter().any(|job| job.id == id.job)
             || self.read_archived(queue, &id).await?.is_some())
     }
@@ -200,14 +192,9 @@ impl Queues {
             (!group.starts_with(UNGROUPED_PREFIX) && phrase.is_in(group)).then(|| group.to_owned())
         };
 
-        let all = Range {
-            prefix: Vec::new(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
         let (found, _) = self
             .keys
-            .scan(&queue.name, all, PAGE_GROUPS_MAX, |key, _| {
+            .scan(&queue.name, all_keys(), PAGE_GROUPS_MAX, |key, _| {
                 group_of(key).is_some()
             })
             .await?;
@@ -414,9 +401,9 @@ impl Queues {
                 .collect();
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
-            let steps = keys.iter().map(|key| {
-                self.apply_command_step(queue, key, Step::Order(command, TargetJobs::All))
-            });
+            let steps = keys
+                .iter()
+                .map(|key| self.apply_to_row(queue, key, command, TargetJobs::All));
             for step_changed in &try_join_all(steps).await? {
                 changed.add(step_changed);
             }

@@ -123,26 +123,15 @@ pub fn guess_content_type(body: &[u8]) -> &'static str {
 }
 
 impl QueueView {
-    pub(super) fn from_counts(
-        name: &str,
-        Counts {
-            ready,
-            running,
-            delayed,
-            dead,
-            displaced,
-            oldest_ms,
-            ..
-        }: Counts,
-    ) -> Self {
+    pub(super) fn from_counts(name: &str, counts: Counts) -> Self {
         Self {
             name: name.to_owned(),
-            ready,
-            running,
-            delayed,
-            dead,
-            displaced,
-            oldest: oldest_ms.map(time::rfc3339),
+            ready: counts.ready,
+            running: counts.running,
+            delayed: counts.delayed,
+            dead: counts.dead,
+            displaced: counts.displaced,
+            oldest: counts.oldest_ms.map(time::rfc3339),
         }
     }
 }

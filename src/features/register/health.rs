@@ -15,12 +15,6 @@ use ringfort_runtime::telemetry::Gauge;
 /// How long a refused save keeps the alarm raised.
 const ALARM_DURATION: Duration = Duration::from_secs(600);
 
-impl Registers {
-    fn finding(&self, subject: Subject) -> Option<Finding> {
-        finding(self.counts().last_refused?, subject, SteadyTime::now())
-    }
-}
-
 impl Subsystem for Registers {
     fn gauges(&self) -> Vec<Gauge> {
         let counts = self.counts();
@@ -55,7 +49,8 @@ impl Subsystem for Registers {
     }
 
     fn own_findings(&self, subject: Subject) -> Vec<Finding> {
-        self.finding(subject).into_iter().collect()
+        let last_refused = self.counts().last_refused;
+        Vec::from_iter(last_refused.and_then(|last| finding(last, subject, SteadyTime::now())))
     }
 
     /// The bundle gets only counts, because ids and states are the customer's data.

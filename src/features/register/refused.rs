@@ -8,16 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use super::view::id_texts;
 use super::{Registers, Stored, check_retry_budget, from_json, json_put_action, register_bucket};
+use crate::errors::corrupt;
+use crate::kv_requests::forward_range;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, schema};
-use ringfort_kv::list::{Listed, Range};
+use ringfort_kv::list::Listed;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::object::{Action, Object};
-use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::Depth;
 use ringfort_proto::register::{REFUSED_MAX, RefusedState, Row, refused_bucket};
 
 const PAGE_MAX: usize = 100;
@@ -40,27 +42,17 @@ pub struct RefusedView {
 }
 
 impl RefusedView {
-    fn of(
-        name: &str,
-        RefusedState {
-            id_b64,
-            by,
-            at,
-            row,
-        }: RefusedState,
-    ) -> Self {
-        let (id, id_b64) = id_texts(&codec::from_base64(&id_b64).unwrap_or_default());
-        let size = row.size().unwrap_or(0);
-        let content_type = row.content_type.unwrap_or_default();
+    fn of(name: &str, refused: RefusedState) -> Self {
+        let (id, id_b64) = id_texts(&codec::from_base64(&refused.id_b64).unwrap_or_default());
         Self {
             name: name.to_owned(),
             id,
             id_b64,
-            fence: row.fence,
-            by,
-            at,
-            size,
-            content_type,
+            fence: refused.row.fence,
+            by: refused.by,
+            at: refused.at,
+            size: refused.row.size().unwrap_or(0),
+            content_type: refused.row.content_type.unwrap_or_default(),
         }
     }
 }
@@ -91,11 +83,7 @@ impl Registers {
         let bucket = bucket.ok_or(NodeError::BucketGone)?;
 
         let prefix = key_of(key.user_key(), "");
-        let range = Range {
-            prefix: prefix.clone().into(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
+        let range = forward_range(prefix.as_str(), "");
         let (page, _) = self
             .keys
             .list_bucket(bucket, range, PAGE_MAX, Depth::Brief)
@@ -193,10 +181,7 @@ impl Registers {
                 name: name.to_owned(),
             })?
             .id;
-        let prefix = id
-            .map(|id| key_of(id.as_bytes(), ""))
-            .unwrap_or_default()
-            .into();
+        let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default();
 
         let mut found = Vec::new();
         let wall_ms = WallTime::now().as_millis();
@@ -212,16 +197,7 @@ impl Registers {
             found.len() <= limit
         };
         self.keys
-            .visit_objects(
-                bucket,
-                Range {
-                    prefix,
-                    after: after.into(),
-                    way: Way::Forward,
-                },
-                limit + 1,
-                visit,
-            )
+            .visit_objects(bucket, forward_range(prefix, after), limit + 1, visit)
             .await?;
 
         let has_more = found.len() > limit;
@@ -246,19 +222,13 @@ impl Registers {
         kept: &str,
     ) -> Result<(RefusedView, Stored), NodeError> {
         let bucket = refused_bucket(self.index_key(name, id).await?.bucket());
-        let missing = || NodeError::NotFound {
-            what: "refused state",
-            name: kept.escape_debug().to_string(),
-        };
+        let missing = || NodeError::not_found("refused state", kept.escape_debug());
         let key = Key::new(key_of(id.as_bytes(), kept).into()).map_err(|_too_long| missing())?;
         let body = Box::pin(self.keys.get_internal(&bucket, &key))
             .await?
             .ok_or_else(missing)?;
 
-        let refused: RefusedState =
-            serde_json::from_slice(&body.0).map_err(|error| NodeError::Corrupt {
-                detail: error.to_string(),
-            })?;
+        let refused: RefusedState = serde_json::from_slice(&body.0).map_err(corrupt)?;
         let state = refused.row.state().ok_or_else(missing)?;
         Ok((RefusedView::of(kept, refused), state))
     }

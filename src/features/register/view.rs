@@ -5,13 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use super::programs::{ProgramList, is_known};
 use super::{FoundRow, Registers, Stored, floor_of, from_json, register_bucket};
+use crate::kv_requests::forward_range;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::{codec, schema};
-use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_runtime::error::NodeError;
 
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::paxos::operation;
 use ringfort_proto::register::Row;
 use ringfort_proto::tasks::lives::Lives;
@@ -193,16 +192,7 @@ impl Registers {
             }
         };
         self.keys
-            .visit_objects(
-                bucket,
-                Range {
-                    prefix,
-                    after,
-                    way: Way::Forward,
-                },
-                limit + 1,
-                visit,
-            )
+            .visit_objects(bucket, forward_range(prefix, after), limit + 1, visit)
             .await?;
 
         if let Some(error) = failure {

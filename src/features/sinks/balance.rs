@@ -6,17 +6,17 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::view::{HourView, IdsView};
-use super::{BucketFeed, SinkService, invalid};
+use super::{BucketFeed, SinkService};
+use crate::errors::invalid;
+use crate::kv_requests::forward_range;
 use ringfort_base::id::BucketId;
 use ringfort_base::sort;
-use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::change_log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
 use ringfort_proto::change_log::progress::{Outcome, Progress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -82,11 +82,7 @@ impl SinkService {
             .visit_objects_at(
                 snapshot,
                 log,
-                Range {
-                    prefix: vec![PROGRESS],
-                    after,
-                    way: Way::Forward,
-                },
+                forward_range([PROGRESS], after),
                 512,
                 collect,
             )

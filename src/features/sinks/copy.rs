@@ -11,10 +11,10 @@ use ringfort_proto::kv::object::Sibling;
 use tokio::time::sleep;
 
 use super::{CONCURRENCY_MAX, SinkService};
+use crate::kv_requests::forward_range;
 use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
-use ringfort_kv::list::Range;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::backlog::TAKEOVER_MS;
 use ringfort_proto::change_log::change::{Cause, Change};
@@ -22,7 +22,6 @@ use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::change_log::sink::{Feed, SITE, SinkCommand};
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
 
@@ -149,16 +148,7 @@ impl SinkService {
         // A strong write from before the sink has no outbox entry, so it must not take effect after
         // the copy.
         self.keys
-            .visit_settled_objects(
-                id,
-                Range {
-                    prefix: Vec::new(),
-                    after,
-                    way: Way::Forward,
-                },
-                PAGE_KEYS,
-                collect,
-            )
+            .visit_settled_objects(id, forward_range("", after), PAGE_KEYS, collect)
             .await?;
 
         let write = |change| {

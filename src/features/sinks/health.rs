@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::view::SinkState;
 use super::view::SinkView;
-use super::{SinkService, feeds_of};
+use super::{SinkService, feeds_of, user_sinks};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -123,13 +123,7 @@ impl SinkService {
     /// Returns all sinks in the order of their names, without the link to the second site.
     pub async fn views(&self, may_define: bool) -> Vec<SinkView> {
         let state = self.control.state();
-        let sinks: Vec<_> = state
-            .sections
-            .sinks
-            .by_name
-            .iter()
-            .filter(|(name, _)| *name != SITE)
-            .collect();
+        let sinks: Vec<_> = user_sinks(&state).collect();
         let responses = if sinks.is_empty() {
             Vec::new()
         } else {

@@ -7,7 +7,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::balance::parse_id;
 use super::view::{Affected, ParkedView};
-use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_of, invalid};
+use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_by_name};
+use crate::errors::invalid;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::change_log::change::Change;
 use ringfort_proto::change_log::entry::{EntryId, Segment};
@@ -86,11 +87,7 @@ impl SinkService {
         let state = self.control.state();
         let backlog = self.backlog();
         let mut all = Vec::new();
-        for bucket_feed in state
-            .sink(name)
-            .into_iter()
-            .flat_map(|sink| feeds_of(&state, sink))
-        {
+        for bucket_feed in feeds_by_name(&state, name) {
             let later = backlog
                 .parked(bucket_feed.id, bucket_feed.log)
                 .filter(|(id, _)| Some(*id) > after);
@@ -110,11 +107,8 @@ impl SinkService {
     ) -> SinkResponse {
         self.read_changed_progress();
         let state = self.control.state();
-        let feeds = state
-            .sink(name)
+        let ids: BTreeSet<_> = feeds_by_name(&state, name)
             .into_iter()
-            .flat_map(|sink| feeds_of(&state, sink));
-        let ids: BTreeSet<_> = feeds
             .flat_map(|bucket_feed| {
                 self.backlog()
                     .waiting(bucket_feed.id, bucket_feed.log, after, limit)

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::view::{BatchView, Refusal};
-use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_of, invalid};
+use super::{BATCH_EVENTS_MAX, BucketFeed, SinkService, event, feeds_by_name};
+use crate::errors::invalid;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
@@ -556,10 +557,7 @@ impl SinkService {
         partition: PartitionId,
     ) -> Option<BTreeSet<Vec<u8>>> {
         let state = self.control.state();
-        let mut feeds = state
-            .sink(SITE)
-            .into_iter()
-            .flat_map(|sink| feeds_of(&state, sink));
+        let mut feeds = feeds_by_name(&state, SITE).into_iter();
         let Some(BucketFeed { id: feed, log, .. }) =
             feeds.find(|bucket_feed| bucket_feed.bucket == bucket)
         else {

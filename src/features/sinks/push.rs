@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::view::Refusal;
-use super::{SinkService, event, feeds_of, verdict};
+use super::{SinkService, event, feeds_by_name, verdict};
 use crate::app_jobs::{AppJob, JobError};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, compressed, release};
@@ -387,11 +387,7 @@ impl Sender {
                 .await;
         }
 
-        let state = service.control.state();
-        let feeds = state
-            .sink(&self.name)
-            .map(|sink| feeds_of(&state, sink))
-            .unwrap_or_default();
+        let feeds = feeds_by_name(&service.control.state(), &self.name);
         let render = |(item, change): (Item, Change)| {
             let bucket = &feeds
                 .iter()

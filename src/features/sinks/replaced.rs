@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{CONCURRENCY_MAX, SinkService};
+use crate::kv_requests::forward_range;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
-use ringfort_kv::list::Range;
 use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
-use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 
 const PAGE_KEYS: usize = 2000;
@@ -36,11 +35,7 @@ impl SinkService {
 
         let mut next = view.log_of(current.id).map(|_| Vec::new());
         while let Some(after) = next.take() {
-            let range = Range {
-                prefix: Vec::new(),
-                after,
-                way: Way::Forward,
-            };
+            let range = forward_range("", after);
 
             let mut page = BTreeMap::new();
             let collect = |key: &[u8], object: &Object| {

@@ -7,20 +7,19 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_proto::kv::key::IndexKey;
 use serde::{Deserialize, Serialize};
 
-use super::{BucketFeed, CONCURRENCY_MAX, SinkService, feeds_of};
+use super::{BucketFeed, CONCURRENCY_MAX, SinkService, feeds_of, user_sinks};
+use crate::kv_requests::forward_range;
 use ringfort_base::time::WallTime;
 use ringfort_base::{codec, redact};
-use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::change_log::entry::{Addressees, ENTRY, Segment, Slot};
 use ringfort_proto::change_log::pace;
 use ringfort_proto::change_log::progress::{Outcome, Progress};
-use ringfort_proto::change_log::sink::{Document, SITE, SinkCommand};
+use ringfort_proto::change_log::sink::{Document, SinkCommand};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -54,28 +53,16 @@ pub struct Undelivered {
 /// Returns the definitions of all sinks without their secrets. The link to a second site is not
 /// saved.
 pub fn documents(state: &State) -> BTreeMap<String, Document> {
-    let sinks = state
-        .sections
-        .sinks
-        .by_name
-        .iter()
-        .filter(|(name, _)| *name != SITE);
     let public = |document: Document| Document {
         to: redact::secret_parameters(&document.to),
         ..document
     };
-    sinks
+    user_sinks(state)
         .map(|(name, sink)| (name.clone(), public(sink.document())))
         .collect()
 }
 
 pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered> {
-    let sinks = state
-        .sections
-        .sinks
-        .by_name
-        .iter()
-        .filter(|(name, _)| *name != SITE);
     let walk = |sink: &String, bucket_feed| Undelivered {
         sink: sink.clone(),
         bucket_feed,
@@ -85,7 +72,7 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
         after: Some(Vec::new()),
         progress: Default::default(),
     };
-    sinks
+    user_sinks(state)
         .flat_map(|(name, sink)| {
             feeds_of(state, sink)
                 .into_iter()
@@ -160,11 +147,7 @@ impl SinkService {
             .visit_objects_at(
                 walk.snapshot.as_ref(),
                 *log,
-                Range {
-                    prefix: vec![ENTRY],
-                    after,
-                    way: Way::Forward,
-                },
+                forward_range([ENTRY], after),
                 PAGE_ENTRIES,
                 collect,
             )
@@ -207,11 +190,7 @@ impl SinkService {
         snapshot: &Arc<Snapshot>,
     ) -> Result<Vec<SavedChange>, NodeError> {
         let bucket = snapshot.view.defined(&walk.bucket_feed.bucket)?;
-        let range = Range {
-            prefix: Vec::new(),
-            after: walk.outboxes_after.clone(),
-            way: Way::Forward,
-        };
+        let range = forward_range("", walk.outboxes_after.clone());
 
         let mut saved = Vec::new();
         let mut bytes = 0;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::SiteService;
 use super::transfer::PackedParcel;
-use super::{SiteService, invalid};
+use crate::errors::invalid;
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::change_log::pace::BatchSizer;
@@ -153,7 +154,7 @@ impl SiteService {
         call: Call,
     ) -> Result<Reply, NodeError> {
         let terms = &link.terms;
-        let direction = link.terms.direction;
+        let direction = terms.direction;
         Ok(match call {
             Call::Beat(mut theirs) => {
                 let error = theirs.error.take();
@@ -266,16 +267,12 @@ impl SiteService {
                 rest: Vec::new(),
             });
         };
-        let PackedParcel {
-            parcel,
-            rest,
-            stuck,
-        } = self.pack(terms, level, batch.keys, sizer).await;
-        self.withhold(&batch.name, &stuck.keys).await?;
+        let packed = self.pack(terms, level, batch.keys, sizer).await;
+        self.withhold(&batch.name, &packed.stuck.keys).await?;
         Ok(Reply::Parcel {
             batch: Some(batch.name),
-            parcel,
-            rest,
+            parcel: packed.parcel,
+            rest: packed.rest,
         })
     }
 }

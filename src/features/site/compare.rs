@@ -9,13 +9,13 @@ use super::driver::REPORT_INTERVAL;
 use super::line::SiteConnection;
 use super::view::{BucketComparison, Comparison, Difference};
 use super::{SiteService, failed, unexpected};
+use crate::kv_requests::forward_range;
 use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_kv::list::Range;
 use ringfort_kv::list::walk::{Ready, Walk};
-use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::Depth;
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{Call, Compared, News, Page, Reply};
 use ringfort_runtime::caller::Caller;
@@ -36,19 +36,12 @@ fn view(compared: Compared) -> BucketComparison {
         }
         .to_owned(),
     };
-    let Compared {
-        bucket,
-        keys_here,
-        keys_there,
-        differing,
-        named,
-    } = compared;
     BucketComparison {
-        bucket,
-        keys_here,
-        keys_there,
-        differing,
-        examples: named.into_iter().map(difference).collect(),
+        bucket: compared.bucket,
+        keys_here: compared.keys_here,
+        keys_there: compared.keys_there,
+        differing: compared.differing,
+        examples: compared.named.into_iter().map(difference).collect(),
     }
 }
 
@@ -159,11 +152,7 @@ impl SiteService {
     ) -> Result<Page, NodeError> {
         let id = self.control.view().named(bucket)?.id;
         let permit = Arc::new(self.permits.wait_for_list_permit().await?);
-        let range = Range {
-            prefix: Vec::new(),
-            after: after.0.to_vec(),
-            way: Way::Forward,
-        };
+        let range = forward_range("", after.0.to_vec());
 
         let mut walk = Walk::new(&self.keys, id, range, Depth::Brief, ROWS_MAX, permit);
         let mut page = Page {

@@ -236,13 +236,7 @@ impl<'s> LinkFlow<'s> {
                 }) => (parcel, rest) = (next, later),
                 other => {
                     if self.line.may_be_too_large() {
-                        self.sizer.failed(
-                            Load {
-                                entries: keys,
-                                bytes: 0,
-                            },
-                            0,
-                        );
+                        self.shrink_batches(keys);
                     }
 
                     break stuck.add(pending, other.err().unwrap_or_else(unexpected));
@@ -291,13 +285,7 @@ impl<'s> LinkFlow<'s> {
             // show that this size works.
             Ok(Reply::Parcel { .. }) if self.line.lost_response => {
                 self.done = None;
-                self.sizer.failed(
-                    Load {
-                        entries: entries_max,
-                        bytes: 0,
-                    },
-                    0,
-                );
+                self.shrink_batches(entries_max);
             }
             Ok(Reply::Parcel {
                 batch,
@@ -321,17 +309,16 @@ impl<'s> LinkFlow<'s> {
                     time::millis(started_at.elapsed()),
                 );
             }
-            Err(_) if self.line.may_be_too_large() => self.sizer.failed(
-                Load {
-                    entries: entries_max,
-                    bytes: 0,
-                },
-                0,
-            ),
+            Err(_) if self.line.may_be_too_large() => self.shrink_batches(entries_max),
             // Drop the confirmation, because it may be what the other site refuses.
             Ok(_) | Err(_) => self.done = None,
         }
         reply
+    }
+
+    /// Requests smaller batches after a download of `entries` has failed. Its bytes are unknown.
+    fn shrink_batches(&mut self, entries: usize) {
+        self.sizer.failed(Load { entries, bytes: 0 }, 0);
     }
 
     fn adapt_lease(&mut self, started_at: Instant) {

@@ -12,6 +12,7 @@ use super::SiteService;
 use super::line::TEXT_CHARS_MAX;
 use super::view::LinkState;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
+use crate::sinks::view::SinkView;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::units;
@@ -190,13 +191,16 @@ impl SiteService {
         self.contact().is_silent()
     }
 
+    /// The sink of the outgoing changes, or `None` if this site only receives.
+    async fn outgoing_sink(&self, terms: &Terms) -> Option<SinkView> {
+        if !terms.direction.sends() {
+            return None;
+        }
+        self.sinks.view(SITE, false).await.ok()
+    }
+
     pub(super) async fn report(&self, terms: &Terms) -> Report {
-        let sink = if terms.direction.sends() {
-            self.sinks.view(SITE, false).await.ok()
-        } else {
-            None
-        };
-        let Some(sink) = sink else {
+        let Some(sink) = self.outgoing_sink(terms).await else {
             return Report::default();
         };
 
@@ -221,27 +225,20 @@ impl SiteService {
                 .visible_buckets()
                 .any(|(_, bucket)| state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX));
         let warning = has_objects.then(|| OBJECTS_WARNING.to_owned());
-        match state.site_link() {
-            Some(link) => SiteView {
-                link: Some(self.link_view(link).await),
-                invite,
-                warning,
-            },
-            None => SiteView {
-                link: None,
-                invite,
-                warning,
-            },
+        let link = match state.site_link() {
+            Some(link) => Some(self.link_view(link).await),
+            None => None,
+        };
+        SiteView {
+            link,
+            invite,
+            warning,
         }
     }
 
     async fn link_view(&self, link: &Link) -> LinkView {
         let direction = link.terms.direction;
-        let sink = if direction.sends() {
-            self.sinks.view(SITE, false).await.ok()
-        } else {
-            None
-        };
+        let sink = self.outgoing_sink(&link.terms).await;
         let contact = self.contact();
         let is_copying = sink.as_ref().is_some_and(|sink| !sink.copying.is_empty());
         let failure = contact.failure();

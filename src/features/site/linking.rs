@@ -8,17 +8,17 @@ use rustls::pki_types::pem::PemObject;
 
 use super::line::{self, SiteConnection};
 use super::view::{InviteRequest, Invited, LinkRequest};
-use super::{SiteService, failed, invalid, unexpected};
+use super::{SiteService, failed, unexpected};
+use crate::errors::invalid;
+use crate::kv_requests::all_keys;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units;
-use ringfort_kv::list::Range;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::change_log::sink::{self, SITE};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::refusal::Reason;
 use ringfort_proto::secret::Secret;
 use ringfort_proto::site::exchange::{Call, OfferedBucket, Reply};
@@ -42,14 +42,6 @@ fn parse_duration(field: &str, text: Option<&str>, default_ms: u64) -> Result<u6
         Ok(ms)
     } else {
         Err(invalid(field, "between 1s and 7d"))
-    }
-}
-
-fn whole_range() -> Range {
-    Range {
-        prefix: Vec::new(),
-        after: Vec::new(),
-        way: Way::Forward,
     }
 }
 
@@ -301,7 +293,7 @@ impl SiteService {
             contents.note(kind, object, now_ms) && keys < SURVEYED_KEYS_MAX
         };
         self.keys
-            .visit_objects(bucket.id, whole_range(), 1, note)
+            .visit_objects(bucket.id, all_keys(), 1, note)
             .await?;
 
         if keys >= SURVEYED_KEYS_MAX {

@@ -9,7 +9,8 @@ use futures_util::{StreamExt, stream};
 use ringfort_proto::change_log::change::{Cause, Change};
 use ringfort_proto::kv::map;
 
-use super::{SiteService, invalid};
+use super::SiteService;
+use crate::errors::invalid;
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::Foreign;

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::sources::Sources;
 use crate::sources::view::{SourceRunView, SourceView};
+use crate::task_view::describe_failures;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_proto::alarm_code::Code;
@@ -16,9 +17,6 @@ use ringfort_proto::sources::state::{RUNS_KEPT, Source};
 use ringfort_proto::tasks::state::Task;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
-
-/// The most sources that the alarm names.
-const NAMED_MAX: usize = 5;
 
 pub(super) fn failure(state: &State, source: &Source, task: &Task) -> Option<ImportFailure> {
     source.failure(
@@ -42,12 +40,10 @@ impl Sources {
         let state = self.control.state();
         let all: Vec<_> = failing(&state).collect();
         let (first, trouble) = all.first()?;
-        let named = all
+        let sentences = all
             .iter()
-            .take(NAMED_MAX)
             .map(|(name, trouble)| format!("The source `{name}` failed: {}.", trouble.text()));
-        let more =
-            (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+
         let is_held = state
             .source(first)
             .is_ok_and(|(source, _)| source.memory.held.is_some());
@@ -80,7 +76,7 @@ impl Sources {
         };
         let to_do = format!("{remedy} See why with `ringfort source show {first}`.");
 
-        let cause = named.chain(more).collect::<Vec<_>>().join(" ");
+        let cause = describe_failures(sentences);
         Some(
             Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do)
                 .about(all.iter().map(|(name, _)| ResourceKind::Source.named(name))),

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
+use crate::kv_requests::all_keys;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
-use ringfort_kv::list::Range;
 use ringfort_kv::list::walk::{Ready, Walk};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
-use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_proto::kv::rows::Depth;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
@@ -35,17 +35,12 @@ impl<'f> VanishedKeys<'f> {
         bucket: &Bucket,
         file: &'f FileKeys,
     ) -> Result<Self, NodeError> {
-        let range = Range {
-            prefix: Vec::new(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
         let permit = Arc::new(imports.permits.wait_for_list_permit().await?);
         Ok(Self {
             walk: Walk::new(
                 &imports.keys,
                 bucket.id,
-                range,
+                all_keys(),
                 Depth::Brief,
                 ROWS_MAX,
                 permit,

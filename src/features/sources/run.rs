@@ -31,7 +31,7 @@ use ringfort_runtime::outcomes;
 use ringfort_transfer::import::refusal::FileRefusal;
 use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
-use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile};
+use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile, is_unicode_text};
 
 /// The longest detail of a run. The control state keeps a detail with each run.
 const DETAIL_BYTES_MAX: usize = 500;
@@ -156,18 +156,14 @@ impl Sources {
         self.failure_summaries
             .lock()
             .retain(|other, _| other != name && state.source(other).is_ok());
-        if let Err(Failure {
-            trouble,
-            detail,
-            summary,
-            retry_after,
-        }) = result
-        {
-            self.failure_summaries
-                .lock()
-                .extend(summary.map(|summary| (name.to_owned(), (lease.tick_ms, summary))));
-            (run.trouble, run.detail) = (Some(trouble), detail);
-            wait = retry_after;
+        if let Err(failure) = result {
+            if let Some(summary) = failure.summary {
+                self.failure_summaries
+                    .lock()
+                    .insert(name.to_owned(), (lease.tick_ms, summary));
+            }
+            (run.trouble, run.detail) = (Some(failure.trouble), failure.detail);
+            wait = failure.retry_after;
         }
 
         // The try stays open during the pause, so no machine begins another. A pause above the
@@ -218,19 +214,11 @@ impl Sources {
             Ordering::Relaxed,
         );
 
-        let Counts {
-            added,
-            changed,
-            removed,
-            unchanged,
-            rejected,
-        } = counts;
-
         for (result, count) in [
-            ("stored", added + changed),
-            ("removed", removed),
-            ("unchanged", unchanged),
-            ("rejected", rejected),
+            ("stored", counts.added + counts.changed),
+            ("removed", counts.removed),
+            ("unchanged", counts.unchanged),
+            ("rejected", counts.rejected),
         ] {
             self.outcomes.add(
                 &outcomes::Outcome::new("rows", ("source", name), result),
@@ -449,15 +437,12 @@ impl Attempt<'_> {
             .map_err(Failure::interrupted)?;
 
         self.columns = report.columns;
-        let changed = report.changed;
-        let unchanged = report.unchanged;
-        let rejected = report.rejected;
         self.run.counts = Counts {
-            added: report.stored - changed,
-            changed,
+            added: report.stored - report.changed,
+            changed: report.changed,
             removed: 0,
-            unchanged,
-            rejected,
+            unchanged: report.unchanged,
+            rejected: report.rejected,
         };
         let errors = report
             .errors
@@ -491,12 +476,8 @@ impl Attempt<'_> {
 
 async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     const DOING: &str = "reading the file of a source";
-    let failed = NodeError::io(DOING);
-    let file = file.try_clone().map_err(failed)?;
-    ringfort_runtime::worker::block(DOING, move || {
-        ringfort_transfer::import::is_unicode_text(&file).map_err(failed)
-    })
-    .await
+    let file = file.try_clone().map_err(NodeError::io(DOING))?;
+    ringfort_runtime::worker::block_io(DOING, move || is_unicode_text(&file)).await
 }
 
 fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> {

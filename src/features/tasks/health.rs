@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use super::TaskService;
-use crate::task_view::RunOutcome;
-use crate::task_view::RunView;
+use crate::task_view::{RunOutcome, RunView, describe_failures};
 use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
@@ -17,8 +16,6 @@ use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// The most tasks that an alarm names.
-const NAMED_MAX: usize = 5;
 /// The rows of each ledger in a bundle, enough for a month of a nightly task.
 const BUNDLE_ROWS: usize = 30;
 
@@ -71,17 +68,15 @@ impl Subsystem for TaskService {
         let finding = |(on, subject, place): (On, Subject, String)| {
             let all = self.failing(on);
             let (first, _) = all.first()?;
-            let named = all
+            let sentences = all
                 .iter()
-                .take(NAMED_MAX)
                 .map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
-            let more =
-                (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
+
             let to_do = format!(
                 "See the details of each run with `ringfort task runs {first}`. The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
             );
-            let cause = named.chain(more).collect::<Vec<_>>().join(" ");
+            let cause = describe_failures(sentences);
             Some(
                 Finding::new(Code::TaskFailing, subject, cause, to_do)
                     .about(all.iter().map(|(name, _)| ResourceKind::Task.named(name))),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::kv_requests::put_action;
 use crate::task_view::RunView;
 use crate::tasks::TaskService;
 use crate::tasks::dispatcher::Dispatcher;
@@ -16,7 +17,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::LEDGER_ROWS_KEPT;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::ledger::{BUCKET, Outcome, Row};
@@ -106,11 +106,7 @@ impl TaskService {
             let (position, node) = self.position(task, row);
             let key = Key::new(format!("{}/{position}", task.id).into_bytes())?;
             let body = Blob(row.encode(node.as_deref()).into());
-            let action = Action::Put {
-                content_type: "application/octet-stream".to_owned(),
-                body,
-                ttl_ms: None,
-            };
+            let action = put_action("application/octet-stream", body);
             Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
             if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {

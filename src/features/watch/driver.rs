@@ -174,13 +174,8 @@ impl Driver {
                     now_ms,
                 );
                 if is_new && clients.audience.is_watched(&key.0) {
-                    let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
-                    let bytes = change.approx_size();
-                    clients
-                        .audience
-                        .publish(&key.0, change, bytes, now_ms, |signal| {
-                            signal.send_replace(())
-                        });
+                    let change = Change::new(key.0.to_vec(), found.as_deref());
+                    clients.publish(&key.0, change, now_ms);
                     self.watches.events.fetch_add(1, Ordering::Relaxed);
                 }
 

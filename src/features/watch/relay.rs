@@ -1,6 +1,5 @@
 //! Lets another subsystem add its events to the streams of a bucket.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Watches;
@@ -15,17 +14,9 @@ impl Watches {
             return;
         };
 
-        let audience = &mut watched.clients.lock().audience;
-        if audience.is_watched(key) {
-            let change = Arc::new(change());
-            let bytes = change.approx_size();
-            audience.publish(
-                key,
-                change,
-                bytes,
-                SteadyTime::now().as_millis(),
-                |signal| signal.send_replace(()),
-            );
+        let mut clients = watched.clients.lock();
+        if clients.audience.is_watched(key) {
+            clients.publish(key, change(), SteadyTime::now().as_millis());
             self.events.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -1,0 +1,29 @@
+//! Builds the key ranges and the writes that features pass to `kv`.
+
+use ringfort_base::codec::Blob;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::rows::Way;
+
+/// All keys of a bucket, in ascending order.
+pub fn all_keys() -> Range {
+    forward_range("", "")
+}
+
+/// The keys that begin with `prefix` and are greater than `after`, in ascending order.
+pub fn forward_range(prefix: impl Into<Vec<u8>>, after: impl Into<Vec<u8>>) -> Range {
+    Range {
+        prefix: prefix.into(),
+        after: after.into(),
+        way: Way::Forward,
+    }
+}
+
+/// A put without a TTL of its own.
+pub fn put_action(content_type: impl Into<String>, body: Blob) -> Action {
+    Action::Put {
+        content_type: content_type.into(),
+        body,
+        ttl_ms: None,
+    }
+}
