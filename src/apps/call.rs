@@ -13,6 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
 use crate::failure::Failure;
+use ringfort_base::time;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_observe::outcomes::METHOD_CALLS;
 use ringfort_proto::access::fleet::Device;
@@ -249,6 +250,19 @@ impl Work {
 }
 
 impl Call {
+    pub(crate) fn new(
+        work: Work,
+        sender: Option<u64>,
+        reply: oneshot::Sender<CallOutcome>,
+    ) -> Self {
+        Self {
+            work,
+            sender,
+            began: time::mono(),
+            reply,
+        }
+    }
+
     /// Whether the caller has stopped waiting, or the call has been queued for longer than
     /// [`QUEUE_TIMEOUT`].
     pub(crate) fn is_stale(&self, now: Instant) -> bool {

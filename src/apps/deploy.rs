@@ -282,24 +282,18 @@ impl Deployments {
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
 
         let (machines, unanswered) = self.host.machine_statuses(&self.control.state()).await;
-        let outdated = machines
-            .iter()
-            .filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
-        let outdated = outdated.map(|status| {
-            (
-                &status.machine,
-                status
-                    .problem
-                    .as_deref()
-                    .unwrap_or("see `ringfort app status`"),
-            )
-        });
-        let missing = outdated.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
-        plan.notes.extend(
-            missing
-                .map(|(machine, why)| format!("{machine} does not run this version yet: {why}"))
-                .collect::<Vec<_>>(),
-        );
+        let note =
+            |machine: &str, why: &str| format!("{machine} does not run this version yet: {why}");
+        for status in &machines {
+            if status.sha256.as_ref() != Some(&plan.sha256) {
+                let problem = status.problem.as_deref();
+                let why = problem.unwrap_or("see `ringfort app status`");
+                plan.notes.push(note(&status.machine, why));
+            }
+        }
+        for missing in &unanswered {
+            plan.notes.push(note(&missing.machine, &missing.why));
+        }
         Ok(plan)
     }
 
@@ -567,16 +561,11 @@ impl Deployments {
     /// Opens a package for its manifest, whoever has signed it.
     async fn stored_package(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
         let bytes = self.host.packages.read(id).await?;
-        let open = move || {
-            Package::open(
-                bytes,
-                &TrustPolicy {
-                    keys: Vec::new(),
-                    allows_unsigned: true,
-                },
-            )
-            .map_err(unsuitable_error)
+        let trust = TrustPolicy {
+            keys: Vec::new(),
+            allows_unsigned: true,
         };
+        let open = move || Package::open(bytes, &trust).map_err(unsuitable_error);
         Ok(Arc::new(worker::block("reading a package", open).await?))
     }
 
@@ -734,17 +723,9 @@ fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
 
 /// Describes each permission that the package's code gets, for display in a plan.
 fn rights_of(package: &Package) -> BTreeSet<String> {
-    let Manifest {
-        buckets,
-        documents,
-        fleets,
-        servers,
-        secrets,
-        web,
-        ..
-    } = &package.manifest;
+    let manifest = &package.manifest;
     let mut rights = BTreeSet::new();
-    if let Some(web) = web {
+    if let Some(web) = &manifest.web {
         rights.insert("show web pages to signed-in users".to_owned());
         rights.extend(
             web.public
@@ -759,24 +740,22 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
         return rights;
     }
 
-    let buckets = buckets
-        .keys()
-        .map(|name| format!("read and write bucket `{name}`"));
-    let documents = documents
-        .keys()
-        .map(|name| format!("read and write document `{name}`"));
-    let fleets = fleets
-        .keys()
-        .map(|name| format!("answer the devices of fleet `{name}`"));
-    let servers = servers.keys().map(|name| format!("call server `{name}`"));
-    let secrets = secrets.keys().map(|name| format!("read secret `{name}`"));
-    rights.extend(
-        buckets
-            .chain(documents)
-            .chain(fleets)
-            .chain(servers)
-            .chain(secrets),
-    );
+    let mut grant = |right: &str, name: &String| rights.insert(format!("{right} `{name}`"));
+    for name in manifest.buckets.keys() {
+        grant("read and write bucket", name);
+    }
+    for name in manifest.documents.keys() {
+        grant("read and write document", name);
+    }
+    for name in manifest.fleets.keys() {
+        grant("answer the devices of fleet", name);
+    }
+    for name in manifest.servers.keys() {
+        grant("call server", name);
+    }
+    for name in manifest.secrets.keys() {
+        grant("read secret", name);
+    }
     rights
 }
 

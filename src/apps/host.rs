@@ -109,12 +109,7 @@ impl RunningApp {
         let queue = work.queue(sender, &self.calls).ok_or(CallError::NoApp)?;
         let (reply, replied) = oneshot::channel();
         queue
-            .try_send(Call {
-                work,
-                sender,
-                began: time::mono(),
-                reply,
-            })
+            .try_send(Call::new(work, sender, reply))
             .map_err(|_full| CallError::Busy)?;
         Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })
     }

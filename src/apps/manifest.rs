@@ -17,7 +17,7 @@ pub(crate) use self::error::Violation;
 pub use self::error::{BoxError, ManifestError, TextError};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
-use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::app::row::{ALARMS_INDEX, STUCK_ALARM};
 use ringfort_proto::app::{
     ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of,
     is_export_name,
@@ -289,16 +289,21 @@ impl Manifest {
             .filter_map(|to| export_of(to.as_ref()?))
     }
 
+    /// The alarms that a stored object can have: the declared ones, and Ringfort's own.
+    pub(crate) fn object_alarms(&self) -> impl Iterator<Item = String> {
+        self.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()])
+    }
+
+    fn kind_of(&self, bucket: &str) -> Option<Kind> {
+        self.buckets.get(bucket)?.kind
+    }
+
     pub(crate) fn is_queue(&self, bucket: &str) -> bool {
-        self.buckets
-            .get(bucket)
-            .is_some_and(|it| it.kind == Some(Kind::Queue))
+        self.kind_of(bucket) == Some(Kind::Queue)
     }
 
     pub(crate) fn holds_files(&self, bucket: &str) -> bool {
-        self.buckets
-            .get(bucket)
-            .is_some_and(|it| it.kind == Some(Kind::File))
+        self.kind_of(bucket) == Some(Kind::File)
     }
 
     /// Whether `ctx.live` may stream this bucket. The rows of objects and jobs are private.
@@ -348,16 +353,7 @@ impl Manifest {
     }
 
     fn check_web_and_secrets(&self) -> Result<(), ManifestError> {
-        if self.secrets.len() > SECRETS_MAX {
-            return Err(self.error_at(&["secrets"], Violation::TooMany { max: SECRETS_MAX }));
-        }
-        if let Some(name) = self
-            .secrets
-            .keys()
-            .find(|name| check_bucket_name(name).is_err())
-        {
-            return Err(self.error_at(&["secrets", name], Violation::InvalidName));
-        }
+        self.check_names("secrets", self.secrets.keys(), SECRETS_MAX)?;
         if let Some(web) = &self.web {
             web.check()
                 .map_err(|error| self.error_at(&["web"], error))?;
@@ -388,9 +384,7 @@ impl Manifest {
                 ),
                 (is_shared, Violation::SharedClassBucket),
                 (
-                    self.buckets
-                        .get(bucket)
-                        .and_then(|it| it.kind)
+                    self.kind_of(bucket)
                         .is_some_and(|kind| kind != Kind::Strong),
                     Violation::ClassBucketNotStrong,
                 ),
@@ -436,18 +430,14 @@ impl Manifest {
                 .get_or_insert(Kind::Queue);
             workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
 
+            let is_invalid_export =
+                |to: &Option<String>| to.as_ref().is_some_and(|to| export_of(to).is_none());
             let violations = [
                 (check_bucket_name(name).is_err(), Violation::InvalidName),
                 (kind != Kind::Queue, Violation::NotAQueue),
+                (is_invalid_export(&queue.to), Violation::InvalidWorker),
                 (
-                    queue.to.as_ref().is_some_and(|to| export_of(to).is_none()),
-                    Violation::InvalidWorker,
-                ),
-                (
-                    queue
-                        .dead
-                        .as_ref()
-                        .is_some_and(|to| export_of(to).is_none()),
+                    is_invalid_export(&queue.dead),
                     Violation::InvalidDeadJobWorker,
                 ),
                 (
@@ -482,11 +472,7 @@ impl Manifest {
     /// Validates the rules that the cluster's control commands do not check themselves.
     fn check(&self) -> Result<(), ManifestError> {
         self.require(!self.name.is_empty(), &["name"], Violation::NoName)?;
-        self.require(
-            check_bucket_name(&self.name).is_ok(),
-            &["name"],
-            Violation::InvalidName,
-        )?;
+        self.require_name(&self.name, &["name"])?;
 
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self
@@ -550,28 +536,22 @@ impl Manifest {
         }
 
         for name in self.documents.keys() {
-            self.require(
-                check_bucket_name(name).is_ok(),
-                &["documents", name],
-                Violation::InvalidName,
-            )?;
+            self.require_name(name, &["documents", name])?;
         }
-        self.check_servers()?;
+        self.check_names("servers", self.servers.keys(), SERVERS_MAX)?;
         self.check_alarms()
     }
 
-    fn check_servers(&self) -> Result<(), ManifestError> {
-        self.require(
-            self.servers.len() <= SERVERS_MAX,
-            &["servers"],
-            Violation::TooMany { max: SERVERS_MAX },
-        )?;
-        for name in self.servers.keys() {
-            self.require(
-                check_bucket_name(name).is_ok(),
-                &["servers", name],
-                Violation::InvalidName,
-            )?;
+    /// Checks the number and the names of the entries of a table.
+    fn check_names<'n>(
+        &self,
+        table: &str,
+        names: impl ExactSizeIterator<Item = &'n String>,
+        max: usize,
+    ) -> Result<(), ManifestError> {
+        self.require(names.len() <= max, &[table], Violation::TooMany { max })?;
+        for name in names {
+            self.require_name(name, &[table, name])?;
         }
         Ok(())
     }
@@ -583,11 +563,7 @@ impl Manifest {
             Violation::TooMany { max: ALARMS_MAX },
         )?;
         for (name, Alarm { text, to_do }) in &self.alarms {
-            self.require(
-                check_bucket_name(name).is_ok(),
-                &["alarms", name],
-                Violation::InvalidName,
-            )?;
+            self.require_name(name, &["alarms", name])?;
             for (field, text) in [("text", text), ("to_do", to_do)] {
                 let is_line = (1..=ALARM_TEXT_BYTES_MAX).contains(&text.len())
                     && !text.contains(char::is_control);
@@ -599,6 +575,11 @@ impl Manifest {
             }
         }
         Ok(())
+    }
+
+    fn require_name(&self, name: &str, path: &[&str]) -> Result<(), ManifestError> {
+        let is_valid = check_bucket_name(name).is_ok();
+        self.require(is_valid, path, Violation::InvalidName)
     }
 
     /// Fails with `violation` for the entry at `path`, unless the rule is satisfied.

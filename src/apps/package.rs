@@ -196,20 +196,13 @@ impl Package {
     }
 
     pub(crate) fn deployment_record(&self, at_ms: u64) -> Box<DeployedVersion> {
-        let Manifest {
-            name,
-            version,
-            alarms,
-            ..
-        } = &self.manifest;
-        let alarms = alarms.keys().cloned().collect();
         Box::new(DeployedVersion {
-            name: name.clone(),
-            version: version.clone(),
+            name: self.manifest.name.clone(),
+            version: self.manifest.version.clone(),
             package: self.id,
             at_ms,
             jobs: self.manifest.job_names(),
-            alarms,
+            alarms: self.manifest.alarms.keys().cloned().collect(),
         })
     }
 }

@@ -112,7 +112,7 @@ impl Servers {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
 
-        let old = self.control.state().sections.app.servers.get(name).cloned();
+        let old = self.address_of(name);
         let text = server
             .as_ref()
             .map(|new| describe_change(name, old.as_ref(), new));
@@ -127,30 +127,28 @@ impl Servers {
             .map(drop)
     }
 
-    fn validate_address(
-        &self,
-        Address {
-            url,
-            header,
-            secret,
-        }: Address,
-    ) -> Result<Server, NodeError> {
+    fn address_of(&self, name: &str) -> Option<Server> {
+        self.control.state().sections.app.servers.get(name).cloned()
+    }
+
+    fn validate_address(&self, address: Address) -> Result<Server, NodeError> {
         let invalid_field = |field, reason: &str| NodeError::OutOfRange {
             field,
             reason: reason.to_owned(),
         };
-        let url = url.trim().to_owned();
+        let url = address.url.trim().to_owned();
         if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
         Endpoint::new(&url, &self.configuration.now().may_call)
             .map_err(|why| invalid_field("url", &why.to_string()))?;
 
-        if header.is_some() && secret.is_none() {
+        if address.header.is_some() && address.secret.is_none() {
             return Err(invalid_field("header", "give the secret with it"));
         }
 
-        let header = header
+        let header = address
+            .header
             .as_deref()
             .unwrap_or("authorization")
             .trim()
@@ -161,7 +159,7 @@ impl Servers {
             return Err(invalid_field("header", "write a name such as X-Api-Key"));
         }
 
-        let secret = secret.as_ref().map(|secret| secret.reveal().trim());
+        let secret = address.secret.as_ref().map(|secret| secret.reveal().trim());
         if secret.is_some_and(|secret| {
             secret.len() > ADDRESS_FIELD_BYTES_MAX
                 || !secret.bytes().all(|byte| (b' '..=b'~').contains(&byte))
@@ -199,14 +197,7 @@ impl Servers {
                         _ if self.control.state().is_restored_copy() => {
                             "this cluster is a restored copy"
                         }
-                        _ if self
-                            .control
-                            .state()
-                            .sections
-                            .app
-                            .servers
-                            .contains_key(server) =>
-                        {
+                        _ if self.address_of(server).is_some() => {
                             "the setting `may_call` does not allow its address"
                         }
                         _ => "it has no address",
@@ -374,15 +365,7 @@ impl Servers {
             url,
             header,
             secret,
-        } = self
-            .control
-            .state()
-            .sections
-            .app
-            .servers
-            .get(name)
-            .cloned()
-            .ok_or_else(unset)?;
+        } = self.address_of(name).ok_or_else(unset)?;
 
         let base = if path.starts_with('/') {
             url.trim_end_matches('/')
@@ -429,16 +412,8 @@ impl Servers {
         })
     }
 
-    async fn exchange(
-        &self,
-        OutgoingRequest {
-            mut endpoint,
-            method,
-            headers,
-            body,
-            ..
-        }: OutgoingRequest,
-    ) -> Result<Response<Bytes>, FetchError> {
+    async fn exchange(&self, outgoing: OutgoingRequest) -> Result<Response<Bytes>, FetchError> {
+        let mut endpoint = outgoing.endpoint;
         let stream = self
             .configuration
             .now()
@@ -446,12 +421,13 @@ impl Servers {
             .connect(&mut endpoint)
             .await
             .map_err(unavailable)?;
-        let headers: Vec<_> = headers
+        let headers: Vec<_> = outgoing
+            .headers
             .iter()
             .map(|(name, value)| (name.as_str(), value.clone()))
             .collect();
         let mut upstream = endpoint
-            .request(stream, method, &headers, body)
+            .request(stream, outgoing.method, &headers, outgoing.body)
             .await
             .map_err(|error| {
                 if error.may_have_arrived() {

@@ -23,22 +23,9 @@ pub(crate) struct SiteValues<'s> {
     pub(crate) notes: Vec<String>,
 }
 
-/// The three sides of a merge: a value at the site, in the previous manifest and in the new one.
-struct ThreeWay<T> {
-    site: T,
-    old: T,
-    new: T,
-}
-
-impl<T> ThreeWay<T> {
-    fn of<D>([site, old, new]: [D; 3], value: impl Fn(D) -> T) -> Self {
-        Self {
-            site: value(site),
-            old: value(old),
-            new: value(new),
-        }
-    }
-}
+/// The three sides of a merge, in this order: a value at the site, in the previous manifest and in
+/// the new one.
+type ThreeWay<T> = [T; 3];
 
 struct Schedule {
     every: Option<String>,
@@ -61,7 +48,7 @@ impl<'s> SiteValues<'s> {
         &mut self,
         owner: &str,
         field: &str,
-        ThreeWay { site, old, new }: ThreeWay<T>,
+        [site, old, new]: ThreeWay<T>,
     ) -> bool {
         let is_kept = site != old && site != new && (old == new || field == ADDRESS);
         if is_kept {
@@ -79,10 +66,7 @@ impl<'s> SiteValues<'s> {
     /// Whether the site's address is kept. An export of the app does not count as an address,
     /// because the vendor chooses it.
     fn keeps_address(&mut self, owner: &str, addresses: ThreeWay<&str>) -> bool {
-        let ThreeWay { site, old, new } = addresses;
-        [site, old, new]
-            .iter()
-            .all(|address| export_of(address).is_none())
+        addresses.iter().all(|address| export_of(address).is_none())
             && self.keeps(owner, ADDRESS, addresses)
     }
 
@@ -90,11 +74,11 @@ impl<'s> SiteValues<'s> {
     fn merge<D, T: PartialEq + Clone>(
         &mut self,
         (owner, field): (&str, &str),
-        all @ [site, ..]: [&D; 3],
+        all @ [site, ..]: ThreeWay<&D>,
         merged: &mut T,
         value: impl Fn(&D) -> &T,
     ) {
-        if self.keeps(owner, field, ThreeWay::of(all, &value)) {
+        if self.keeps(owner, field, all.map(&value)) {
             merged.clone_from(value(site));
         }
     }
@@ -122,26 +106,13 @@ impl<'s> SiteValues<'s> {
     /// Returns the merged schedule if it keeps a value of the site. A time zone belongs to a cron
     /// expression, so the site's zone is kept only while both schedules have one.
     fn merge_schedule(&mut self, owner: &str, schedules: ThreeWay<Schedule>) -> Option<Schedule> {
-        let ThreeWay { site, old, new } = schedules;
-        let [at_site, old_times, new_times] =
-            [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
-        if self.keeps(
-            owner,
-            "schedule",
-            ThreeWay {
-                site: at_site,
-                old: old_times,
-                new: new_times,
-            },
-        ) {
+        let [site, old, new] = schedules;
+        let times = [&site, &old, &new].map(|it| (&it.every, &it.cron, it.always));
+        if self.keeps(owner, "schedule", times) {
             return Some(site);
         }
 
-        let zones = ThreeWay {
-            site: &site.zone,
-            old: &old.zone,
-            new: &new.zone,
-        };
+        let zones = [&site.zone, &old.zone, &new.zone];
         let keeps_zone =
             site.cron.is_some() && new.cron.is_some() && self.keeps(owner, "time zone", zones);
         keeps_zone.then_some(Schedule {
@@ -169,11 +140,7 @@ impl<'s> SiteValues<'s> {
         let (Some(site), Some(old), Some(new)) = (site, old, ttl_of(declared)) else {
             return false;
         };
-        self.keeps(
-            &format!("bucket `{name}`"),
-            "TTL",
-            ThreeWay { site, old, new },
-        )
+        self.keeps(&format!("bucket `{name}`"), "TTL", [site, old, new])
     }
 
     /// Returns the N, R and W to set for a bucket. `None` leaves a number unchanged.
@@ -194,11 +161,7 @@ impl<'s> SiteValues<'s> {
             *quorum = quorum.and(Some(number));
         }
 
-        if self.keeps(
-            &format!("bucket `{name}`"),
-            "quorums",
-            ThreeWay { site, old, new },
-        ) {
+        if self.keeps(&format!("bucket `{name}`"), "quorums", [site, old, new]) {
             site
         } else {
             new
@@ -214,29 +177,13 @@ impl<'s> SiteValues<'s> {
 
         let owner = format!("fleet `{name}`");
         let site = old.rate.and(Some(known.definition.rate));
-        merged.rate.take_if(|new| {
-            self.keeps(
-                &owner,
-                "rate",
-                ThreeWay {
-                    site,
-                    old: old.rate,
-                    new: Some(*new),
-                },
-            )
-        });
+        merged
+            .rate
+            .take_if(|new| self.keeps(&owner, "rate", [site, old.rate, Some(*new)]));
         let site = old.volume.and(Some(self.state.fleet_volume(name)));
-        merged.volume.take_if(|new| {
-            self.keeps(
-                &owner,
-                "volume",
-                ThreeWay {
-                    site,
-                    old: old.volume,
-                    new: Some(*new),
-                },
-            )
-        });
+        merged
+            .volume
+            .take_if(|new| self.keeps(&owner, "volume", [site, old.volume, Some(*new)]));
 
         for (field, site, old, merged) in [
             (
@@ -289,11 +236,7 @@ impl<'s> SiteValues<'s> {
         let mut merged = declared.clone();
         let keeps_address = self.keeps_address(
             &owner,
-            ThreeWay {
-                site: &site.from,
-                old: &old.from,
-                new: &new.from,
-            },
+            [&site.from, &old.from, &new.from].map(String::as_str),
         );
         if keeps_address {
             merged.from.clone_from(&site.from);
@@ -305,17 +248,12 @@ impl<'s> SiteValues<'s> {
         self.merge_file_settings(&owner, file_settings, &mut merged);
 
         let all = [&site, &old, &new];
-        let schedules = ThreeWay::of(
-            all.map(Clone::clone),
-            |sources::definition::Document {
-                 every, cron, zone, ..
-             }| Schedule {
-                every,
-                cron,
-                zone,
-                always: false,
-            },
-        );
+        let schedules = all.map(|it| Schedule {
+            every: it.every.clone(),
+            cron: it.cron.clone(),
+            zone: it.zone.clone(),
+            always: false,
+        });
         if let Some(kept) = self.merge_schedule(&owner, schedules) {
             (merged.every, merged.cron, merged.zone) = (kept.every, kept.cron, kept.zone);
         }
@@ -333,7 +271,7 @@ impl<'s> SiteValues<'s> {
     fn merge_file_settings(
         &mut self,
         owner: &str,
-        all: [&sources::definition::Document; 3],
+        all: ThreeWay<&sources::definition::Document>,
         merged: &mut sources::definition::Document,
     ) {
         self.merge((owner, "`bucket`"), all, &mut merged.bucket, |source| {
@@ -398,10 +336,7 @@ impl<'s> SiteValues<'s> {
         let owner = format!("task `{name}`");
         let mut merged = declared.clone();
         let all = [&site, &old, &new];
-        if self.keeps_address(
-            &owner,
-            ThreeWay::of(all, |it| it.call.as_deref().unwrap_or_default()),
-        ) {
+        if self.keeps_address(&owner, all.map(|it| it.call.as_deref().unwrap_or_default())) {
             merged.call.clone_from(&site.call);
         }
 
@@ -416,21 +351,12 @@ impl<'s> SiteValues<'s> {
             &task.limit
         });
 
-        let schedules = ThreeWay::of(
-            [site, old, new],
-            |tasks::definition::Document {
-                 every,
-                 cron,
-                 zone,
-                 always,
-                 ..
-             }| Schedule {
-                every,
-                cron,
-                zone,
-                always,
-            },
-        );
+        let schedules = [site, old, new].map(|it| Schedule {
+            every: it.every,
+            cron: it.cron,
+            zone: it.zone,
+            always: it.always,
+        });
         if let Some(kept) = self.merge_schedule(&owner, schedules) {
             (merged.every, merged.cron, merged.zone, merged.always) =
                 (kept.every, kept.cron, kept.zone, kept.always);
@@ -471,16 +397,13 @@ impl<'s> SiteValues<'s> {
 
         let owner = format!("sink `{name}`");
         let all = [&known.definition, &old, &new];
-        if self.keeps_address(
-            &owner,
-            ThreeWay::of(all, |it| it.url.as_deref().unwrap_or_default()),
-        ) {
+        if self.keeps_address(&owner, all.map(|it| it.url.as_deref().unwrap_or_default())) {
             merged.to = site.to;
         }
         self.merge((&owner, "`single`"), all, &mut merged.single, |sink| {
             &sink.single
         });
-        if self.keeps(&owner, "`behind`", ThreeWay::of(all, |it| it.behind_ms)) {
+        if self.keeps(&owner, "`behind`", all.map(|it| it.behind_ms)) {
             merged.behind = site.behind;
         }
 

@@ -191,15 +191,8 @@ impl Source {
     }
 
     /// Formats an exception as `Class: message`, redacted for a crash report.
-    pub(crate) fn redacted_error(
-        &self,
-        ThrownError {
-            class,
-            message,
-            stack,
-            ..
-        }: &ThrownError,
-    ) -> String {
+    pub(crate) fn redacted_error(&self, thrown: &ThrownError) -> String {
+        let (class, message, stack) = (&thrown.class, &thrown.message, &thrown.stack);
         let class = BUILT_IN_ERRORS
             .into_iter()
             .find(|known| known == class)

@@ -398,40 +398,33 @@ impl Host {
 
 impl Subsystem for Host {
     fn gauges(&self) -> Vec<Gauge> {
-        let AppMachineStatus {
-            pids,
-            calls,
-            failures,
-            restarts,
-            time_us,
-            ..
-        } = self.local_status();
+        let status = self.local_status();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge(
                 "ringfort_app_processes",
                 "Processes of the app that take calls.",
-                pids.len() as u64,
+                status.pids.len() as u64,
             ),
             gauge(
                 "ringfort_app_calls_total",
                 "Calls of the app's running version.",
-                calls,
+                status.calls,
             ),
             gauge(
                 "ringfort_app_failures_total",
                 "Calls that threw, answered 500 or broke a limit.",
-                failures,
+                status.failures,
             ),
             gauge(
                 "ringfort_app_restarts_total",
                 "Processes that died or broke a limit.",
-                restarts,
+                status.restarts,
             ),
             gauge(
                 "ringfort_app_call_microseconds_total",
                 "Total time of calls, including their waits.",
-                time_us,
+                status.time_us,
             ),
         ]
     }

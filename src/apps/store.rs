@@ -18,12 +18,11 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
-use ringfort_kv::list::Range;
+use ringfort_features::kv_requests::all_keys;
 use ringfort_proto::app::{AppCommand, BUCKET, PackageId};
 use ringfort_proto::control::Command;
 use ringfort_proto::files::Precondition;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::rows::Way;
 use ringfort_proto::level::Level;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
@@ -211,14 +210,9 @@ impl PackageStore {
 
     /// Deletes the packages that no rollback can reach.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
-        let all = Range {
-            prefix: Vec::new(),
-            after: Vec::new(),
-            way: Way::Forward,
-        };
         for (file, version) in self
             .files
-            .list(&self.bucket()?, all, PRUNE_BATCH_SIZE)
+            .list(&self.bucket()?, all_keys(), PRUNE_BATCH_SIZE)
             .await?
             .files
         {

@@ -15,7 +15,6 @@ use crate::package::Package;
 use crate::version::Version;
 use crate::version::process::Process;
 use crate::version::shared::HostServices;
-use ringfort_base::time;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -63,14 +62,7 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     };
     let run = async {
         let process = Process::start(&version, Role::Consumers).await?;
-        process
-            .run_once(Call {
-                work,
-                sender: None,
-                began: time::mono(),
-                reply,
-            })
-            .await;
+        process.run_once(Call::new(work, None, reply)).await;
         Ok(())
     };
 

@@ -182,10 +182,8 @@ impl Version {
             via: Via::Token,
             ..Caller::anonymous(None)
         };
-        let has_visitors = manifest
-            .web
-            .as_ref()
-            .is_some_and(|web| web.has_public_calls());
+        let has_visitors = manifest.has_public_calls();
+
         Arc::new(Self {
             package,
             stats: Mutex::new(VersionStats {
@@ -209,24 +207,15 @@ impl Version {
         // One role uses at most half of the cores, so that the rest stay free for the store.
         let pool_size = std::thread::available_parallelism()
             .map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
-        let has_visitors = manifest
-            .web
-            .as_ref()
-            .is_some_and(|web| web.has_public_calls());
+        let has_code = self.package.source.is_some();
+        let has_visitors = manifest.has_public_calls();
+        let has_objects = !manifest.objects.is_empty();
 
         let roles = [
-            (Role::Handlers, pool_size, self.package.source.is_some()),
-            (
-                Role::Visitors,
-                1,
-                has_visitors && self.package.source.is_some(),
-            ),
-            (Role::Methods, pool_size, !manifest.objects.is_empty()),
-            (
-                Role::VisitorMethods,
-                1,
-                has_visitors && !manifest.objects.is_empty(),
-            ),
+            (Role::Handlers, pool_size, has_code),
+            (Role::Visitors, 1, has_visitors && has_code),
+            (Role::Methods, pool_size, has_objects),
+            (Role::VisitorMethods, 1, has_visitors && has_objects),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (
                 Role::Consumers,
@@ -331,14 +320,7 @@ impl Version {
 
         let (reply, replied) = oneshot::channel();
         worker::spawn("app-alone", async move {
-            process
-                .run_once(Call {
-                    work,
-                    sender: None,
-                    began: time::mono(),
-                    reply,
-                })
-                .await;
+            process.run_once(Call::new(work, None, reply)).await;
             drop(permit);
         });
         Ok(replied)

@@ -12,9 +12,8 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::host::Host;
-use crate::host::RunningApp;
-use crate::manifest::WorkerSettings;
+use crate::host::{Host, RunningApp};
+use crate::manifest::{self, WorkerSettings};
 use attempt::AttemptError;
 use ringfort_base::time;
 use ringfort_features::queues::take::TakeOptions;
@@ -58,6 +57,9 @@ pub struct Workers {
 
 /// A job, with the time at which its worker requested it.
 type TakenJob = (JobView, std::time::Instant);
+
+/// Selects a queue's export: the one for its jobs, or the one for its dead jobs.
+type SettingsOf = fn(&manifest::Queue) -> Option<WorkerSettings>;
 
 fn take_options() -> TakeOptions {
     TakeOptions {
@@ -112,17 +114,13 @@ impl Workers {
             timeout(STOP_TIMEOUT + RETRY_DELAY, self.running_jobs.write()).await;
     }
 
-    fn worker_settings(&self, name: &str) -> Option<WorkerSettings> {
-        self.host
-            .package()?
-            .manifest
-            .queues
-            .get(name)?
-            .worker_settings()
+    /// Reads the settings of one of a queue's exports from the running version's manifest.
+    fn export_settings(&self, queue: &str, settings_of: SettingsOf) -> Option<WorkerSettings> {
+        settings_of(self.host.package()?.manifest.queues.get(queue)?)
     }
 
     fn is_worker_needed(&self, name: &str, index: usize) -> bool {
-        self.worker_settings(name)
+        self.export_settings(name, manifest::Queue::worker_settings)
             .is_some_and(|it| index < it.at_once)
     }
 
@@ -230,7 +228,8 @@ impl Workers {
             if self.is_on_standby() {
                 return Err(AttemptError::Interrupted("the machine left it to others"));
             }
-            self.run_attempt(name, Self::worker_settings, &job, &run, latest_start)
+            let settings_of = manifest::Queue::worker_settings;
+            self.run_attempt(name, settings_of, &job, &run, latest_start)
                 .await
         };
         let outcome = tokio::select! {

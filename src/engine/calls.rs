@@ -143,7 +143,7 @@ impl Calls {
         let call = Rc::new(Call {
             number,
             sender,
-            deadline: read_clock(ClockId::Monotonic) + self.time_limit(),
+            deadline: now() + self.time_limit(),
             ..Call::default()
         });
         self.open.insert(number, Rc::clone(&call));
@@ -408,7 +408,7 @@ impl Calls {
     /// reply counts as a stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
         let PendingRequest { call, sent_at, .. } = self.requests.remove(&request)?;
-        let now = read_clock(ClockId::Monotonic);
+        let now = now();
         self.follows_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent_at >= STALL_THRESHOLD {
             self.last_stall = Some(now);
@@ -419,7 +419,7 @@ impl Calls {
     /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout;
     /// such a timer never fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
-        let now = read_clock(ClockId::Monotonic);
+        let now = now();
         if after >= self.time_limit() {
             return None;
         }
@@ -450,7 +450,7 @@ impl Calls {
         &mut self,
         has_deferred_turns: impl Fn(Option<u64>) -> bool,
     ) -> Vec<(u64, Rc<Call>)> {
-        let now = read_clock(ClockId::Monotonic);
+        let now = now();
         for (call, overdue) in self.open.extract_if(.., |_, call| call.deadline <= now) {
             // The app is not blamed if this process, the backlog or a slow reply has delayed the
             // call.
@@ -498,6 +498,6 @@ impl Calls {
             .into_iter()
             .chain(deadline)
             .min()
-            .map(|due| due.saturating_sub(read_clock(ClockId::Monotonic)))
+            .map(|due| due.saturating_sub(now()))
     }
 }

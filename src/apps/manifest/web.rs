@@ -96,10 +96,6 @@ impl WebSection {
         };
         normalize(path).is_some_and(|path| is_listed(&path) || self.is_public(&path))
     }
-
-    pub(crate) fn has_public_calls(&self) -> bool {
-        self.public.iter().any(|entry| is_handler_path(entry))
-    }
 }
 
 fn check_paths(field: &'static str, paths: &[String]) -> Result<(), WebError> {
@@ -132,6 +128,12 @@ fn matches(entry: &str, path: &str) -> bool {
 }
 
 impl Manifest {
+    /// Whether visitors, who are not signed in, may call the handler.
+    pub(crate) fn has_public_calls(&self) -> bool {
+        let mut public = self.web.iter().flat_map(|web| &web.public);
+        public.any(|entry| is_handler_path(entry))
+    }
+
     /// Whether the app has pages and fleets, and does not say which of its paths are for devices.
     pub fn leaves_staff_paths_open(&self) -> bool {
         !self.fleets.is_empty() && self.web.as_ref().is_some_and(|web| web.devices.is_none())

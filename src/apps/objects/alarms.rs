@@ -92,13 +92,7 @@ impl Objects {
                 continue;
             }
 
-            for alarm in package
-                .manifest
-                .alarms
-                .keys()
-                .cloned()
-                .chain([STUCK_ALARM.to_owned()])
-            {
+            for alarm in package.manifest.object_alarms() {
                 let ids = self
                     .query_alarm_index(
                         &declared.bucket,

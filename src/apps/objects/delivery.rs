@@ -8,6 +8,7 @@ use super::{Objects, ResolvedObject};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::truncate;
+use ringfort_features::kv_requests::put_action;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::put_order::Commit;
 use ringfort_proto::app::row::{Put, Value};
@@ -172,11 +173,7 @@ impl Objects {
             });
         }
 
-        let action = Action::Put {
-            content_type,
-            body: Blob(body.into()),
-            ttl_ms: None,
-        };
+        let action = put_action(content_type, Blob(body.into()));
         self.put_in_order(object, turn, (index, put), action)
             .await
             .map_err(DeliveryError::Write)

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use super::Objects;
 use ringfort_base::search::Phrase;
-use ringfort_kv::list::Range;
+use ringfort_features::kv_requests::forward_range;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::{Row, STUCK_ALARM};
+use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::Refusal;
-use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
@@ -51,11 +50,7 @@ impl Objects {
     ) -> Result<(Vec<ListedObject>, Option<String>), NodeError> {
         // Any id resolves to the bucket of its class.
         let bucket = self.resolve(class, "-")?.bucket;
-        let range = |prefix: &str| Range {
-            prefix: prefix.into(),
-            after: after.into(),
-            way: Way::Forward,
-        };
+        let range = |prefix: &str| forward_range(prefix, after);
         let (keys, next) = match search {
             IdSearch::Prefix(prefix) => {
                 let page = self.keys.list(&bucket, range(prefix), limit).await?;
@@ -101,13 +96,7 @@ impl Objects {
         };
 
         for class in package.manifest.objects.values() {
-            for alarm in package
-                .manifest
-                .alarms
-                .keys()
-                .cloned()
-                .chain([STUCK_ALARM.to_owned()])
-            {
+            for alarm in package.manifest.object_alarms() {
                 let page = self
                     .query_alarm_index(&class.bucket, Some(alarm), None, ALARMED_MAX)
                     .await?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use super::Workers;
+use super::{SettingsOf, Workers};
 use crate::blame::Attempt;
 use crate::call::{CallError, Role, Work};
 use crate::manifest::WorkerSettings;
@@ -64,7 +64,7 @@ impl Workers {
     pub(super) async fn run_attempt(
         &self,
         queue: &str,
-        settings_of: fn(&Self, &str) -> Option<WorkerSettings>,
+        settings_of: SettingsOf,
         job: &JobView,
         run: &Arc<JobRun>,
         latest_start: Instant,
@@ -74,7 +74,9 @@ impl Workers {
         self.host.wait_until_running().await?;
         let WorkerSettings {
             export, timeout_ms, ..
-        } = settings_of(self, queue).ok_or(START_DEADLINE_MISSED)?;
+        } = self
+            .export_settings(queue, settings_of)
+            .ok_or(START_DEADLINE_MISSED)?;
         if time::mono() >= latest_start {
             return Err(START_DEADLINE_MISSED);
         }

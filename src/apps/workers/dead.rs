@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::Workers;
-use crate::manifest::WorkerSettings;
+use crate::manifest::Queue;
 use ringfort_base::time;
 use ringfort_features::queues::orders::{JobSelection, PAGE_GROUPS_MAX};
 use ringfort_features::queues::view::JobView;
@@ -52,21 +52,12 @@ impl Drop for GroupTasks {
 }
 
 impl Workers {
-    fn dead_job_settings(&self, name: &str) -> Option<WorkerSettings> {
-        self.host
-            .package()?
-            .manifest
-            .queues
-            .get(name)?
-            .dead_job_settings()
-    }
-
     pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
         let mut version_changes = self.host.current.subscribe();
         let mut group_tasks = None::<GroupTasks>;
         loop {
             let is_responsible = self.cluster.works_for_cluster() && self.cluster.is_serving();
-            let settings = self.dead_job_settings(&name);
+            let settings = self.export_settings(&name, Queue::dead_job_settings);
             let at_once = if is_responsible {
                 settings.as_ref().map(|it| it.at_once)
             } else {
@@ -206,7 +197,7 @@ impl Workers {
         let outcome = self
             .run_attempt(
                 name,
-                Self::dead_job_settings,
+                Queue::dead_job_settings,
                 &job,
                 &run,
                 time::mono() + SLOW_POLL_INTERVAL,
