@@ -11,11 +11,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::definitions::NamedDefinition;
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::definitions::{NamedDefinition, put_status};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::{self, JsonBody};
 use crate::parameter::{self, ParameterType};
+use crate::refusal::out_of_range;
 use ringfort_admin::access::TokenView;
 use ringfort_admin::access::users::UserView;
 use ringfort_base::limits::{
@@ -27,7 +28,7 @@ use ringfort_http::path::Param;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, cookie, host, query};
+use ringfort_http::{body, cookie, host};
 use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
@@ -164,12 +165,7 @@ impl CreateTokenRequest {
         } else {
             "only"
         };
-        let invalid = |reason| {
-            Problem::unprocessable(
-                "out_of_range",
-                format!("{field}: {reason}; nothing was changed"),
-            )
-        };
+        let invalid = |reason| out_of_range(format!("{field}: {reason}; nothing was changed"));
 
         Rights::new(
             normalize_scopes(self.scopes.clone())?,
@@ -229,14 +225,9 @@ fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
             "scopes: name at least one of {}; nothing was changed",
             known.join(", ")
         );
-        return Err(Problem::unprocessable("out_of_range", detail));
+        return Err(out_of_range(detail));
     }
     Ok(scopes)
-}
-
-/// Parses the optional `ttl` field of a request body.
-fn parse_ttl_ms(ttl: Option<&str>) -> Result<Option<u64>, Problem> {
-    ttl.map(|ttl| query::ttl_ms("ttl", ttl)).transpose()
 }
 
 /// Parses and validates token and user requests without a node, for the fuzzer.
@@ -246,7 +237,7 @@ pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
     let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
 
     let token: CreateTokenRequest = body::from_json(bytes)?;
-    parse_ttl_ms(token.ttl.as_deref())?;
+    json_body::ttl_ms("ttl", token.ttl.as_deref())?;
     token.rights()?;
     user_scopes?;
     Ok(())
@@ -261,11 +252,9 @@ pub async fn list_tokens(State(node): State<Node>) -> Json<Tokens> {
 pub async fn add_token(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(document): JsonBody<CreateTokenRequest>,
 ) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
-    let (parts, body) = request.into_parts();
-    let document: CreateTokenRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = parse_ttl_ms(document.ttl.as_deref())?;
+    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
     let rights = document.rights()?;
     let scopes = rights.scopes.clone();
     let only = rights
@@ -329,7 +318,7 @@ pub async fn put_user(
     let password = document.password.map(Redacted::new);
     if password.is_none() && scopes.is_none() && groups.is_none() {
         let detail = "name a password, scopes or groups; nothing was changed";
-        return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
+        return Err(out_of_range(detail.to_owned()));
     }
 
     let change = |author| {
@@ -363,13 +352,8 @@ pub async fn put_user(
         .get(name)
         .map(|user| user.scopes.clone())
         .unwrap_or_default();
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
     let name = name.clone();
-    Ok((status, Json(PutUserResponse { name, scopes })))
+    Ok((put_status(is_new), Json(PutUserResponse { name, scopes })))
 }
 
 pub async fn remove_user(
@@ -420,13 +404,13 @@ pub async fn create_sign_in_link(
 ) -> Result<(StatusCode, Json<CreatedSignInLink>), Problem> {
     let (parts, body) = request.into_parts();
     let document: SignInLinkRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = parse_ttl_ms(document.ttl.as_deref())?;
+    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
         let hours = SIGN_IN_LINK_TTL_MAX.as_secs() / 3600;
         let detail =
             format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
-        return Err(Problem::unprocessable("out_of_range", detail));
+        return Err(out_of_range(detail));
     }
 
     let link = node.access.make_link(&caller, &document.user, ttl).await?;
@@ -469,20 +453,17 @@ fn describe_own_password() -> OperationSpec {
         .json_body::<ChangePasswordRequest>(example)
         .without_statuses(&[404, 409])
         .with_responses(&[
-            (
+            response::empty(
                 204,
                 "The password was changed and all sessions ended; the response sets a new cookie",
-                Content::Nothing,
             ),
-            (
+            response::problem(
                 403,
                 "The current password is wrong, or the request is cross-origin",
-                Content::Problem,
             ),
-            (
+            response::problem(
                 429,
                 "Too many failed attempts; the password was not checked",
-                Content::Problem,
             ),
         ])
 }

@@ -6,8 +6,9 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
@@ -69,17 +70,15 @@ pub(crate) fn routes() -> Routes {
                 describe::mutation()
                     .with_parameters(&[REVISION_PARAMETER])
                     .with_responses(&[
-                        (200, "The app afterwards", Content::json::<AppStatus>()),
-                        (404, "There is no app", Content::Problem),
-                        (
+                        response::json::<AppStatus>(200, "The app afterwards"),
+                        response::problem(404, "There is no app"),
+                        response::problem(
                             409,
                             "No earlier version is kept, or the revision has changed",
-                            Content::Problem,
                         ),
-                        (
+                        response::problem(
                             422,
                             "The earlier package is no longer trusted, or has an older format",
-                            Content::Problem,
                         ),
                     ])
             })
@@ -93,12 +92,11 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 describe::mutation()
                     .with_responses(&[
-                        (200, "The app afterwards", Content::json::<AppStatus>()),
-                        (404, "There is no app", Content::Problem),
-                        (
+                        response::json::<AppStatus>(200, "The app afterwards"),
+                        response::problem(404, "There is no app"),
+                        response::problem(
                             409,
                             "Restored objects could overwrite values of the second site",
-                            Content::Problem,
                         ),
                     ])
                     .with_parameters(START_PARAMETERS)
@@ -123,8 +121,8 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 describe::resource_mutation()
                     .with_responses(&[
-                        (204, "Set", Content::Nothing),
-                        (404, "There is no app", Content::Problem),
+                        response::empty(204, "Set"),
+                        response::problem(404, "There is no app"),
                     ])
                     .json_body::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
             }),
@@ -136,16 +134,11 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::resource_mutation().with_responses(&[
-                    (
-                        200,
-                        "The server has responded",
-                        Content::json::<TestResult>(),
-                    ),
-                    (404, "There is no app", Content::Problem),
-                    (
+                    response::json::<TestResult>(200, "The server has responded"),
+                    response::problem(404, "There is no app"),
+                    response::problem(
                         422,
                         "The server is not declared, has no address or cannot be reached",
-                        Content::Problem,
                     ),
                 ])
             })
@@ -194,19 +187,14 @@ fn describe_package(success_description: &'static str) -> OperationSpec {
     describe::mutation()
         .body("application/gzip", describe::BYTES_SCHEMA, json!(""))
         .with_responses(&[
-            (200, success_description, Content::json::<Plan>()),
-            (408, "The body came too slowly", Content::Problem),
-            (
+            response::json::<Plan>(200, success_description),
+            response::problem(408, "The body came too slowly"),
+            response::problem(
                 409,
                 "The cluster has another app or revision, or an update or restore is unfinished",
-                Content::Problem,
             ),
-            (413, "The package is larger than 8 MiB", Content::Problem),
-            (
-                422,
-                "The signature, the manifest or the code is refused",
-                Content::Problem,
-            ),
+            response::problem(413, "The package is larger than 8 MiB"),
+            response::problem(422, "The signature, the manifest or the code is refused"),
         ])
 }
 
@@ -299,10 +287,8 @@ async fn set_server(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(address): JsonBody<Address>,
 ) -> Result<StatusCode, Problem> {
-    let address = body::document(&node, &headers, body).await?;
     node.app_servers
         .set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address))
         .await?;

@@ -8,6 +8,7 @@ use crate::describe;
 use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -36,13 +37,13 @@ pub(crate) fn routes() -> Routes {
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = match query.text("chain")? {
-        Some(name) => Chain::parse(name).ok_or_else(|| {
-            Problem::bad_request("bad_parameter", "chain is all, access or sessions")
-        })?,
+        Some(name) => {
+            Chain::parse(name).ok_or_else(|| bad_parameter("chain is all, access or sessions"))?
+        }
         None => Chain::All,
     };
     let after = query.number("after")?.unwrap_or(0);
-    let limit = crate::kv::parse_limit(&query, AUDIT_PAGE_MAX)?;
+    let limit = parameter::limit(&query, AUDIT_PAGE_MAX)?;
 
     Ok(Json(node.access.audit(chain, after, limit)))
 }

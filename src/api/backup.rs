@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_backup::BackupFile;
@@ -51,7 +50,7 @@ pub(crate) fn routes() -> Routes {
                          its last line",
                         Content::File,
                     ),
-                    (503, "The node is busy, or the cluster is being restored", Content::Problem),
+                    response::problem(503, "The node is busy, or the cluster is being restored"),
                 ])
             }),
             Route::get("/v1/backups", Need::Observe, "List automatic backups, local and cluster-wide", list).described(
@@ -61,7 +60,7 @@ pub(crate) fn routes() -> Routes {
                 || {
                     describe::from_responses(&[
                         (200, "The backup file", Content::File),
-                        (422, "There is no such backup", Content::Problem),
+                        response::problem(422, "There is no such backup"),
                     ])
                 },
             ),
@@ -71,7 +70,7 @@ pub(crate) fn routes() -> Routes {
                 .described(describe_listed_restore),
             Route::post("/v1/promote", Need::Admin, "Let a restored copy replace the site", promote).described(|| {
                 describe::mutation()
-                    .with_responses(&[(200, "The cluster is no copy any more", Content::json::<Promotion>())])
+                    .with_responses(&[response::json::<Promotion>(200, "The cluster is no copy any more")])
             }).without_body(),
         ],
         in_path: vec![parameter::path("name", "The file name from the list of backups", ParameterType::Text, "backup.gz")],
@@ -315,7 +314,7 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_restore() -> OperationSpec {
-    let report = (200, "The restore report", Content::json::<RestoreReport>());
+    let report = response::json::<RestoreReport>(200, "The restore report");
     describe::resource_mutation()
         .with_responses(&[report])
         .with_parameters(RESTORE_PARAMETERS)
@@ -325,8 +324,8 @@ fn describe_restore() -> OperationSpec {
 pub(crate) fn describe_listed_restore() -> OperationSpec {
     describe::resource_mutation()
         .with_responses(&[
-            (200, "The restore report", Content::json::<RestoreReport>()),
-            (404, "There is no such backup", Content::Problem),
+            response::json::<RestoreReport>(200, "The restore report"),
+            response::problem(404, "There is no such backup"),
         ])
         .json_body::<RestoreRequest>(json!({ "hold_app": true }))
         .optional_body()

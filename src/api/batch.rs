@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use parking_lot::Mutex;
-use ringfort_http::{body, count, gate, query};
+use ringfort_http::{body, count, gate};
 use ringfort_runtime::join::join_all;
 use schemars::JsonSchema;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -17,10 +17,11 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::scoped_idempotency_key;
+use crate::json_body;
+use crate::value::no_such_key;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
@@ -442,13 +443,7 @@ async fn read(
     budget: &Mutex<ResponseBudget>,
 ) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
-    let no_such_key = || {
-        Problem::new(
-            StatusCode::NOT_FOUND,
-            "no_such_key",
-            "this key has no value",
-        )
-    };
+
     let found = node
         .keys
         .get(&op.bucket, &key, ReadOptions::default())
@@ -556,11 +551,7 @@ async fn write(
         share.admit_write(written_bytes(op))?;
     }
 
-    let ttl_ms = op
-        .ttl
-        .as_deref()
-        .map(|ttl| query::ttl_ms("ttl", ttl))
-        .transpose()?;
+    let ttl_ms = json_body::ttl_ms("ttl", op.ttl.as_deref())?;
     let options = WriteOptions {
         context: op.context.clone(),
         ttl_ms,
@@ -623,16 +614,11 @@ fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action,
 fn describe_batch() -> OperationSpec {
     let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
     let responses = [
-        (
-            200,
-            "One result per operation, in request order",
-            Content::json::<BatchResponse>(),
-        ),
-        (413, "The document is larger than 8 MiB", Content::Problem),
-        (
+        response::json::<BatchResponse>(200, "One result per operation, in request order"),
+        response::problem(413, "The document is larger than 8 MiB"),
+        response::problem(
             422,
             "A field is unknown or of a wrong type, or there are too many operations",
-            Content::Problem,
         ),
     ];
 

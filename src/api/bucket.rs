@@ -10,11 +10,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use crate::definitions::NamedDefinition;
-use crate::describe;
-use crate::describe::Content;
+use crate::definitions::{NamedDefinition, put_status};
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, ParameterType};
+use crate::parameter;
+use crate::refusal::out_of_range;
 use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::schema;
 use ringfort_http::path::Param;
@@ -51,13 +51,9 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Definition)
             .described(|| {
                 describe::from_responses(&[
-                    (
-                        200,
-                        "The bucket's definition",
-                        Content::json::<BucketView>(),
-                    ),
-                    (400, "The name is invalid", Content::Problem),
-                    (404, "There is no such bucket", Content::Problem),
+                    response::json::<BucketView>(200, "The bucket's definition"),
+                    response::problem(400, "The name is invalid"),
+                    response::problem(404, "There is no such bucket"),
                 ])
             }),
             Route::put(
@@ -81,12 +77,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::removal().conditional()),
         ],
-        in_path: vec![parameter::path(
-            "name",
-            "The bucket",
-            ParameterType::BUCKET_NAME,
-            "airports",
-        )],
+        in_path: vec![parameter::BUCKET_NAME_IN_PATH],
     }
 }
 
@@ -218,12 +209,7 @@ pub async fn create_or_update(
         .await?;
     let bucket = node.control.find_bucket(name).await?;
 
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok((status, Json(bucket_view(node, name, &bucket))))
+    Ok((put_status(is_new), Json(bucket_view(node, name, &bucket))))
 }
 
 /// Parses and validates a bucket definition without a node, for the fuzzer.
@@ -280,7 +266,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
                 "kind is `{}`; it is siblings, lww, map, strong, register, file or queue; nothing was changed",
                 other.escape_default()
             );
-            Err(Problem::unprocessable("out_of_range", detail))
+            Err(out_of_range(detail))
         }
     }
 }

@@ -1,7 +1,7 @@
 //! `/v1/debug/bundle` collects the cluster's diagnostics in one file, for support staff who cannot
 //! reach the cluster.
 
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -9,10 +9,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::Content;
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::not_found;
 use ringfort_diagnostics::bundle::history::Step;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_diagnostics::support::Destination;
@@ -57,15 +58,13 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 let example = json!({ "small": false, "hide_names": true });
                 let responses = [
-                    (
+                    response::json::<BundleView>(
                         201,
                         "The bundle, kept in memory until two newer ones exist",
-                        Content::json::<BundleView>(),
                     ),
-                    (
+                    response::problem(
                         422,
                         "A field is unknown, or the bundle would contain a secret",
-                        Content::Problem,
                     ),
                 ];
 
@@ -88,12 +87,8 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 let responses = [
-                    (
-                        200,
-                        "The ZIP archive, or the text file that `file` selects",
-                        Content::Stored,
-                    ),
-                    (404, "The bundle is no longer available", Content::Problem),
+                    response::stored(200, "The ZIP archive, or the text file that `file` selects"),
+                    response::problem(404, "The bundle is no longer available"),
                 ];
                 describe::from_responses(&responses).with_parameters(FETCH_PARAMETERS)
             }),
@@ -105,13 +100,9 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 let responses = [
-                    (204, "The bundle was delivered", Content::Nothing),
-                    (404, "The bundle is no longer available", Content::Problem),
-                    (
-                        422,
-                        "Sending from here is not allowed, or delivery failed",
-                        Content::Problem,
-                    ),
+                    response::empty(204, "The bundle was delivered"),
+                    response::problem(404, "The bundle is no longer available"),
+                    response::problem(422, "Sending from here is not allowed, or delivery failed"),
                 ];
                 describe::from_responses(&responses).with_parameters(SEND_PARAMETERS)
             })
@@ -124,11 +115,10 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 let responses = [
-                    (204, "The relay accepted the mail", Content::Nothing),
-                    (
+                    response::empty(204, "The relay accepted the mail"),
+                    response::problem(
                         422,
                         "Sending failed, or no relay is configured; see `detail`",
-                        Content::Problem,
                     ),
                 ];
                 describe::from_responses(&responses)
@@ -160,10 +150,8 @@ pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
 pub async fn create(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(options): JsonBody<BundleOptions>,
 ) -> Result<(StatusCode, Json<BundleView>), Problem> {
-    let (parts, body) = request.into_parts();
-    let options: BundleOptions = body::document(&node, &parts.headers, body).await?;
     let bundle = node.bundles.make(&caller, options).await?;
     Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
@@ -235,11 +223,7 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
     };
 
     let Some(bytes) = bundle.file(name) else {
-        return Err(Problem::new(
-            StatusCode::NOT_FOUND,
-            "not_found",
-            "the bundle has no such file",
-        ));
+        return Err(not_found("not_found", "the bundle has no such file"));
     };
 
     if name == "report.html" {

@@ -10,9 +10,10 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, not_found};
 use crate::{describe, headers, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -68,7 +69,7 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 describe_route(
                     &[TICKET_HEADER],
-                    &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN],
+                    &[response::empty(204, "Done"), response::OUTCOME_UNKNOWN],
                 )
             }),
         ],
@@ -80,12 +81,6 @@ pub(crate) fn routes() -> Routes {
         )],
     }
 }
-
-const OUTCOME_UNKNOWN: describe::ResponseSpec = (
-    504,
-    "Whether the request took effect is unknown",
-    Content::Problem,
-);
 
 /// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only
 /// one URL.
@@ -114,15 +109,14 @@ fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
 
     match (bucket, key) {
         (Some(bucket), Some(key)) => Ok((bucket.to_owned(), key.to_vec())),
-        _ => Err(Problem::bad_request(
-            "bad_parameter",
+        _ => Err(bad_parameter(
             "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source",
         )),
     }
 }
 
 fn lookup_response(lookup: &Lookup, request_headers: &HeaderMap) -> Response {
-    let miss = |detail| Problem::new(StatusCode::NOT_FOUND, "cache_miss", detail);
+    let miss = |detail| not_found("cache_miss", detail);
     match lookup {
         Lookup::Hit(_, etag) if etag::is_known(request_headers, etag.as_bytes()) => {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
@@ -316,22 +310,13 @@ const TTL: Parameter = parameter::query(
 /// Describes a cache route, adding the error responses that all cache routes have.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
-        (
-            400,
-            "The id, a parameter or a header is invalid",
-            Content::Problem,
-        ),
-        (404, "There is no such bucket", Content::Problem),
-        (
-            409,
-            "A bucket holds files, or an update is not finished",
-            Content::Problem,
-        ),
-        (414, "The id is longer than 1 KiB", Content::Problem),
-        (
+        response::problem(400, "The id, a parameter or a header is invalid"),
+        response::problem(404, "There is no such bucket"),
+        response::problem(409, "A bucket holds files, or an update is not finished"),
+        response::problem(414, "The id is longer than 1 KiB"),
+        response::problem(
             422,
             "A parameter is out of range, the bucket cannot keep results, or the ticket is not for this result",
-            Content::Problem,
         ),
     ];
     describe::from_responses(&refusals)
@@ -365,26 +350,16 @@ const READ_PARAMETERS: &[Parameter] = &[
 
 fn describe_read() -> OperationSpec {
     let responses = [
-        (
-            200,
-            "The result; its sources are unchanged",
-            Content::Stored,
-        ),
-        (
-            304,
-            "The result still matches `If-None-Match`",
-            Content::Nothing,
-        ),
-        (
+        response::stored(200, "The result; its sources are unchanged"),
+        response::empty(304, "The result still matches `If-None-Match`"),
+        response::problem(
             404,
             "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no \
              such bucket",
-            Content::Problem,
         ),
-        (
+        response::problem(
             503,
             "`still_computing`: the wait timed out; or the node is unavailable",
-            Content::Problem,
         ),
     ];
     describe_route(READ_PARAMETERS, &responses)
@@ -392,25 +367,13 @@ fn describe_read() -> OperationSpec {
 
 fn describe_write() -> OperationSpec {
     let responses = [
-        (
-            200,
-            "The result is stored on disk",
-            Content::json::<Receipt>(),
-        ),
-        (408, "Reading the request body timed out", Content::Problem),
-        (
-            409,
-            "`sources_changed`: nothing was stored",
-            Content::Problem,
-        ),
-        (413, "The result is larger than 1 MiB", Content::Problem),
-        (428, "The ticket is missing", Content::Problem),
-        OUTCOME_UNKNOWN,
-        (
-            507,
-            "The disk is full; nothing was stored",
-            Content::Problem,
-        ),
+        response::json::<Receipt>(200, "The result is stored on disk"),
+        response::BODY_TIMEOUT,
+        response::problem(409, "`sources_changed`: nothing was stored"),
+        response::problem(413, "The result is larger than 1 MiB"),
+        response::problem(428, "The ticket is missing"),
+        response::OUTCOME_UNKNOWN,
+        response::problem(507, "The disk is full; nothing was stored"),
     ];
     describe_route(&[TICKET_HEADER, TTL], &responses).value_body()
 }

@@ -7,9 +7,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use crate::{describe, value};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
@@ -53,10 +54,9 @@ async fn changes(
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     if prefix.len() > KEY_BYTES_MAX {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("`prefix` has at most {KEY_BYTES_MAX} bytes, as a key has"),
-        ));
+        return Err(bad_parameter(format!(
+            "`prefix` has at most {KEY_BYTES_MAX} bytes, as a key has"
+        )));
     }
 
     let last_event_id = headers
@@ -167,11 +167,10 @@ fn describe_changes() -> OperationSpec {
         every 5 s. `end` is the last event, and has a `reason`";
     let responses = [
         (200, events, Content::Events),
-        (404, "There is no such bucket", Content::Problem),
-        (
+        response::problem(404, "There is no such bucket"),
+        response::problem(
             409,
             "The bucket holds files, an update is not finished, or too many buckets are watched",
-            Content::Problem,
         ),
     ];
     describe::from_responses(&responses).with_parameters(CHANGES_PARAMETERS)

@@ -3,16 +3,16 @@
 
 use std::time::Duration;
 
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::Content;
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::{self, JsonBody};
 use crate::parameter::{self, ParameterType};
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
@@ -25,7 +25,6 @@ use ringfort_diagnostics::inside::last_minutes::InsideView;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -45,12 +44,11 @@ pub(crate) fn routes() -> Routes {
                 || {
                     let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
                     let responses = [
-                        (
+                        response::json::<FindMembersResponse>(
                             200,
                             "The node at each address; a member found there is contacted there from now on",
-                            Content::json::<FindMembersResponse>(),
                         ),
-                        (422, "An address is invalid, or the list is empty or too long", Content::Problem),
+                        response::problem(422, "An address is invalid, or the list is empty or too long"),
                     ];
                     describe::from_responses(&responses).json_body::<FindMembersRequest>(example)
                 },
@@ -69,11 +67,9 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe::ok::<Invites>("Open invites, oldest first")),
             Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(
                 || {
-                    describe::removal().without_statuses(&[409]).with_responses(&[(
-                        422,
-                        "The invite was already used",
-                        Content::Problem,
-                    )])
+                    describe::removal()
+                        .without_statuses(&[409])
+                        .with_responses(&[response::problem(422, "The invite was already used")])
                 },
             ),
             Route::post("/v1/members/{id}/leave", Need::Operate, "Hand off a node's data, then remove it", leave)
@@ -88,7 +84,7 @@ pub(crate) fn routes() -> Routes {
                         `gone_for_good` is not set; or acknowledged writes would be lost, or too few voters would \
                         remain; nothing was changed";
                     describe::topology_change::<MemberChange>(200, "The node is removed, or already was")
-                        .with_responses(&[(409, conflict, Content::Problem)])
+                        .with_responses(&[response::problem(409, conflict)])
                         .json_body::<Removal>(example)
                         .optional_body()
                 },
@@ -115,14 +111,13 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/members/{id}/inside", Need::Observe, "Inspect the internals of a node", show_internals)
                 .described(|| {
                     describe::from_responses(&[
-                        (
+                        response::json::<InsideView>(
                             200,
                             "Process, tasks, disk and configuration; for a lost node, its last recorded minutes",
-                            Content::json::<InsideView>(),
                         ),
-                        (400, "The name is invalid", Content::Problem),
-                        (404, "There is no such node", Content::Problem),
-                        (503, "The node does not respond, and no other node has a record of it", Content::Problem),
+                        response::problem(400, "The name is invalid"),
+                        response::problem(404, "There is no such node"),
+                        response::problem(503, "The node does not respond, and no other node has a record of it"),
                     ])
                 }),
         ],
@@ -193,10 +188,8 @@ pub async fn members(State(node): State<Node>) -> Json<Members> {
 
 pub async fn find(
     State(node): State<Node>,
-    request: Request,
+    JsonBody(FindMembersRequest { addresses }): JsonBody<FindMembersRequest>,
 ) -> Result<Json<FindMembersResponse>, Problem> {
-    let (parts, body) = request.into_parts();
-    let FindMembersRequest { addresses } = body::document(&node, &parts.headers, body).await?;
     Ok(Json(FindMembersResponse {
         addresses: node.membership.find_members(&addresses).await?,
     }))
@@ -206,15 +199,9 @@ pub async fn find(
 pub async fn create_invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(document): JsonBody<CreateInviteRequest>,
 ) -> Result<(StatusCode, Json<Invitation>), Problem> {
-    let (parts, body) = request.into_parts();
-    let document: CreateInviteRequest = body::document(&node, &parts.headers, body).await?;
-    let ttl_ms = document
-        .ttl
-        .as_deref()
-        .map(|ttl| query::ttl_ms("ttl", ttl))
-        .transpose()?;
+    let ttl_ms = json_body::ttl_ms("ttl", document.ttl.as_deref())?;
     let ttl = ttl_ms.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
     let invitation = node
@@ -259,11 +246,10 @@ pub async fn leave(
 pub async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    uri: Uri,
+    JsonBody(removal): JsonBody<Removal>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let (parts, body) = request.into_parts();
-    let removal: Removal = body::document(&node, &parts.headers, body).await?;
-    let member = MEMBER_PARAM.extract(&parts.uri)?;
+    let member = MEMBER_PARAM.extract(&uri)?;
 
     Ok(Json(node.ring.remove(&caller, &member, removal).await?))
 }
@@ -271,12 +257,10 @@ pub async fn remove(
 pub async fn replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    uri: Uri,
+    JsonBody(ReplaceMemberRequest { by, gone_for_good }): JsonBody<ReplaceMemberRequest>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let (parts, body) = request.into_parts();
-    let ReplaceMemberRequest { by, gone_for_good } =
-        body::document(&node, &parts.headers, body).await?;
-    let member = MEMBER_PARAM.extract(&parts.uri)?;
+    let member = MEMBER_PARAM.extract(&uri)?;
 
     let change = node
         .ring
@@ -288,17 +272,12 @@ pub async fn replace(
 pub async fn drain(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    uri: Uri,
+    JsonBody(DrainRequest { reason, lasts }): JsonBody<DrainRequest>,
 ) -> Result<Json<MemberChange>, Problem> {
-    let (parts, body) = request.into_parts();
-    let DrainRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
-    let duration = lasts
-        .as_deref()
-        .map(|text| query::ttl_ms("for", text))
-        .transpose()?
-        .map(Duration::from_millis);
+    let duration = json_body::ttl_ms("for", lasts.as_deref())?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    let member = MEMBER_PARAM.extract(&parts.uri)?;
+    let member = MEMBER_PARAM.extract(&uri)?;
 
     let change = node
         .ring

@@ -8,8 +8,7 @@ use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::describe;
-use crate::describe::Content;
+use crate::describe::{self, Content, response};
 use crate::endpoint::{Describe, Routes};
 use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_http::problem::Problem;
@@ -29,8 +28,8 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/config/reload", Need::Admin, "Reload the configuration and certificate", reload)
                 .described(|| {
                     describe::from_responses(&[
-                        (200, "The changes that the reload found", Content::json::<Reloaded>()),
-                        (422, "The configuration or certificate is invalid; nothing was changed", Content::Problem),
+                        response::json::<Reloaded>(200, "The changes that the reload found"),
+                        response::problem(422, "The configuration or certificate is invalid; nothing was changed"),
                     ])
                 })
                 .without_body(),
@@ -67,7 +66,7 @@ pub(crate) fn routes() -> Routes {
                 .described(|| {
                     describe::from_responses(&[
                         (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
-                        (422, "This machine has not received the certificate yet", Content::Problem),
+                        response::problem(422, "This machine has not received the certificate yet"),
                     ])
                 }),
         ],
@@ -135,16 +134,14 @@ async fn run_ca_replacement_step(
 
 fn describe_ca_replacement_step() -> describe::OperationSpec {
     describe::mutation().with_responses(&[
-        (
+        response::json::<AuthorityStatus>(
             200,
             "The step has begun. It is complete if `waiting_for` is empty",
-            Content::json::<AuthorityStatus>(),
         ),
-        (
+        response::problem(
             409,
             "The step is out of order, or a machine has not finished the previous step",
-            Content::Problem,
         ),
-        (500, "The new key cannot be stored", Content::Problem),
+        response::problem(500, "The new key cannot be stored"),
     ])
 }

@@ -5,8 +5,7 @@ use axum::extract::State;
 use axum::http::Uri;
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_diagnostics::crashes::view::CrashesView;
@@ -38,9 +37,9 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (200, "The report", Content::json::<Report>()),
-                    (400, "The id is invalid", Content::Problem),
-                    (404, "No reachable node has this report", Content::Problem),
+                    response::json::<Report>(200, "The report"),
+                    response::problem(400, "The id is invalid"),
+                    response::problem(404, "No reachable node has this report"),
                 ])
             }),
         ],

@@ -2,11 +2,11 @@
 //! client can read, change and write a definition without undoing a concurrent change.
 
 use axum::Json;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::headers;
 use crate::parameter::{self, ParameterType};
 use ringfort_http::problem::Problem;
@@ -101,6 +101,15 @@ impl<'a> NamedDefinition<'a> {
     }
 }
 
+/// The status of a `PUT` that creates or updates a definition.
+pub(crate) fn put_status(is_new: bool) -> StatusCode {
+    if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    }
+}
+
 impl OperationSpec {
     /// Describes a route that calls [`NamedDefinition::write`].
     pub(crate) fn conditional(self) -> Self {
@@ -119,6 +128,6 @@ impl OperationSpec {
                 "*",
             ),
         ])
-        .with_responses(&[(412, "A condition does not hold", Content::Problem)])
+        .with_responses(&[response::problem(412, "A condition does not hold")])
     }
 }

@@ -7,6 +7,8 @@ use serde_json::{Value, json};
 use crate::parameter::Parameter;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
+pub(crate) mod response;
+
 pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
 pub(crate) const ANY_SCHEMA: SchemaFn = |_| json_schema!({});
@@ -37,17 +39,8 @@ pub(crate) const fn schema<T: JsonSchema>() -> SchemaFn {
     SchemaGenerator::subschema_for::<T>
 }
 
-impl Content {
-    pub(crate) const fn json<T: JsonSchema>() -> Self {
-        Self::Json(schema::<T>())
-    }
-}
-
 /// One documented response: its status code, description and kind of body.
 pub type ResponseSpec = (u16, &'static str, Content);
-
-const BODY_TIMEOUT_RESPONSE: ResponseSpec =
-    (408, "Reading the request body timed out", Content::Problem);
 
 /// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path
 /// and required scope.
@@ -92,14 +85,10 @@ impl OperationSpec {
     /// parsed.
     pub(crate) fn json_body<T: JsonSchema>(mut self, example: Value) -> Self {
         let refusals = [
-            (400, "The body is not valid JSON", Content::Problem),
-            BODY_TIMEOUT_RESPONSE,
-            (413, "The document is larger than 64 KiB", Content::Problem),
-            (
-                422,
-                "A field is unknown or has the wrong type",
-                Content::Problem,
-            ),
+            response::problem(400, "The body is not valid JSON"),
+            response::BODY_TIMEOUT,
+            response::problem(413, "The document is larger than 64 KiB"),
+            response::problem(422, "A field is unknown or has the wrong type"),
         ];
         self.responses.splice(..0, refusals);
         self.body("application/json", schema::<T>(), example)
@@ -127,50 +116,29 @@ pub(crate) fn from_responses(responses: &[ResponseSpec]) -> OperationSpec {
 
 /// Describes a route that responds with 200 and a JSON `T`.
 pub(crate) fn ok<T: JsonSchema>(description: &'static str) -> OperationSpec {
-    from_responses(&[(200, description, Content::json::<T>())])
+    from_responses(&[response::json::<T>(200, description)])
 }
 
 /// Describes the errors that all writing routes share: an unknown outcome and a full disk.
 pub(crate) fn mutation() -> OperationSpec {
     from_responses(&[
-        (
-            504,
-            "Whether the change took effect is unknown",
-            Content::Problem,
-        ),
-        (
-            507,
-            "The disk is full; nothing was changed",
-            Content::Problem,
-        ),
+        response::problem(504, "Whether the change took effect is unknown"),
+        response::problem(507, "The disk is full; nothing was changed"),
     ])
 }
 
 /// Describes the errors of a route that changes a named resource, such as a bucket or a user.
 pub(crate) fn resource_mutation() -> OperationSpec {
     mutation().with_responses(&[
-        (
-            400,
-            "The body is not JSON, or the name is invalid",
-            Content::Problem,
-        ),
-        (
-            404,
-            "The resource was removed concurrently",
-            Content::Problem,
-        ),
-        BODY_TIMEOUT_RESPONSE,
-        (
+        response::problem(400, "The body is not JSON, or the name is invalid"),
+        response::problem(404, "The resource was removed concurrently"),
+        response::BODY_TIMEOUT,
+        response::problem(
             409,
             "The request conflicts with the current state, or a limit is reached",
-            Content::Problem,
         ),
-        (
-            422,
-            "A field or the name is unknown or out of range",
-            Content::Problem,
-        ),
-        (500, "Internal error", Content::Problem),
+        response::problem(422, "A field or the name is unknown or out of range"),
+        response::problem(500, "Internal error"),
     ])
 }
 
@@ -179,11 +147,10 @@ pub(crate) fn resource_mutation() -> OperationSpec {
 pub(crate) fn create_or_update<Request: JsonSchema, Resource: JsonSchema>(
     example: Value,
 ) -> OperationSpec {
-    let resource = Content::json::<Resource>();
     resource_mutation()
         .with_responses(&[
-            (200, "Updated, or already up to date", resource),
-            (201, "Created", resource),
+            response::json::<Resource>(200, "Updated, or already up to date"),
+            response::json::<Resource>(201, "Created"),
         ])
         .json_body::<Request>(example)
 }
@@ -191,11 +158,11 @@ pub(crate) fn create_or_update<Request: JsonSchema, Resource: JsonSchema>(
 /// Describes a route that deletes a named resource.
 pub(crate) fn removal() -> OperationSpec {
     mutation().with_responses(&[
-        (204, "Removed", Content::Nothing),
-        (400, "The name is invalid", Content::Problem),
-        (404, "The resource does not exist", Content::Problem),
-        (409, "The resource is still needed", Content::Problem),
-        (422, "The name is invalid", Content::Problem),
+        response::empty(204, "Removed"),
+        response::problem(400, "The name is invalid"),
+        response::problem(404, "The resource does not exist"),
+        response::problem(409, "The resource is still needed"),
+        response::problem(422, "The name is invalid"),
     ])
 }
 
@@ -206,13 +173,12 @@ pub(crate) fn topology_change<Response: JsonSchema>(
     description: &'static str,
 ) -> OperationSpec {
     mutation().with_responses(&[
-        (status, description, Content::json::<Response>()),
-        (400, "The body is not JSON, or the name is invalid", Content::Problem),
-        (404, "There is no such node", Content::Problem),
-        (
+        response::json::<Response>(status, description),
+        response::problem(400, "The body is not JSON, or the name is invalid"),
+        response::problem(404, "There is no such node"),
+        response::problem(
             409,
             "Acknowledged writes would be lost, too few voters would remain, or the cluster's state conflicts",
-            Content::Problem,
         ),
     ])
 }

@@ -4,9 +4,10 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
 
-use crate::describe::{self, Content};
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use ringfort_apps::devices::{DeviceList, PAGE_SIZE_MAX};
 use ringfort_http::devices;
 use ringfort_http::problem::Problem;
@@ -66,8 +67,8 @@ pub(crate) fn routes() -> Routes {
         describe::ok::<DeviceList>("A page of devices")
             .with_parameters(PARAMETERS)
             .with_responses(&[
-                (400, "A parameter is invalid", Content::Problem),
-                (404, "There is no such fleet", Content::Problem),
+                response::problem(400, "A parameter is invalid"),
+                response::problem(404, "There is no such fleet"),
             ])
     });
     Routes {
@@ -80,10 +81,9 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceList>, Pr
     let query = parameter::parse(&uri, PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(PAGE_SIZE_DEFAULT);
     if !(1..=PAGE_SIZE_MAX).contains(&limit) {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("`limit` is from 1 to {PAGE_SIZE_MAX}"),
-        ));
+        return Err(bad_parameter(format!(
+            "`limit` is from 1 to {PAGE_SIZE_MAX}"
+        )));
     }
 
     Ok(Json(

@@ -13,10 +13,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{Content, OperationSpec};
+use crate::definitions::put_status;
+use crate::describe::{Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::header_value;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, not_found};
 use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
@@ -123,13 +125,9 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (204, "The seal is reset to the present", Content::Nothing),
-                    (409, "An update is not finished", Content::Problem),
-                    (
-                        504,
-                        "Whether the request took effect is unknown",
-                        Content::Problem,
-                    ),
+                    response::empty(204, "The seal is reset to the present"),
+                    response::problem(409, "An update is not finished"),
+                    response::OUTCOME_UNKNOWN,
                 ])
             })
             .without_body(),
@@ -204,10 +202,7 @@ pub(crate) async fn read(
     let at_ms = parse_time_parameter(&query, "at")?;
     let wait = long_poll::requested(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            "give `at` or `wait`, not both",
-        ));
+        return Err(bad_parameter("give `at` or `wait`, not both"));
     }
 
     let in_force = node.documents.in_force(&caller, &name, at_ms).await?;
@@ -256,8 +251,7 @@ async fn in_force_response(
 ) -> Result<Response, Problem> {
     let mut response = match &in_force.version {
         Some(version) => version_response(node, version, request_headers).await?,
-        None => Problem::new(
-            StatusCode::NOT_FOUND,
+        None => not_found(
             "no_version",
             format!("no version of `{name}` is in force at this time"),
         )
@@ -281,11 +275,7 @@ async fn version_response(
     let etag = etag_of(version.number);
     let mut response = match &version.content {
         None => {
-            return Err(Problem::new(
-                StatusCode::NOT_FOUND,
-                "no_version",
-                "this version removes the document",
-            ));
+            return Err(not_found("no_version", "this version removes the document"));
         }
         Some(_) if etag::is_known(request_headers, etag.as_bytes()) => {
             StatusCode::NOT_MODIFIED.into_response()
@@ -422,11 +412,7 @@ pub(crate) async fn write(
         staged,
         notes,
     };
-    let status = if is_new && number == 1 {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
+    let status = put_status(is_new && number == 1);
     Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
 }
 
@@ -449,13 +435,7 @@ pub(crate) async fn versions(
     uri: Uri,
 ) -> Result<Json<VersionsView>, Problem> {
     let query = parameter::parse(&uri, VERSIONS_PARAMETERS)?;
-    let limit = query.number("limit")?.unwrap_or(100);
-    if !(1..=LIST_PAGE_MAX).contains(&limit) {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("limit is 1 to {LIST_PAGE_MAX}"),
-        ));
-    }
+    let limit = parameter::limit_or(&query, 100, LIST_PAGE_MAX)?;
     let name = document_name(&uri)?;
     let before = query.number("before")?;
 
@@ -500,17 +480,9 @@ async fn reset_seal(
 
 fn describe_get(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
-        (400, "A parameter is invalid", Content::Problem),
-        (
-            404,
-            "There is no such document or version",
-            Content::Problem,
-        ),
-        (
-            422,
-            "A time has no zone, or a parameter is out of range",
-            Content::Problem,
-        ),
+        response::problem(400, "A parameter is invalid"),
+        response::problem(404, "There is no such document or version"),
+        response::problem(422, "A time has no zone, or a parameter is out of range"),
     ];
     describe::from_responses(&refusals)
         .with_responses(responses)
@@ -539,26 +511,21 @@ const READ_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(crate) fn describe_read() -> OperationSpec {
-    let success = (
+    let success = response::stored(
         200,
         "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
-        Content::Stored,
     );
     describe_get(
         READ_PARAMETERS,
         &[
             success,
-            (
-                304,
-                "The client's version is still in force",
-                Content::Nothing,
-            ),
+            response::empty(304, "The client's version is still in force"),
         ],
     )
 }
 
 pub(crate) fn describe_version() -> OperationSpec {
-    describe_get(&[], &[(200, "The body of this version", Content::Stored)])
+    describe_get(&[], &[response::stored(200, "The body of this version")])
 }
 
 const VERSIONS_PARAMETERS: &[Parameter] = &[
@@ -579,10 +546,9 @@ const VERSIONS_PARAMETERS: &[Parameter] = &[
 pub(crate) fn describe_versions() -> OperationSpec {
     describe_get(
         VERSIONS_PARAMETERS,
-        &[(
+        &[response::json::<VersionsView>(
             200,
             "A page of versions, highest number first",
-            Content::json::<VersionsView>(),
         )],
     )
 }
@@ -614,10 +580,9 @@ pub(crate) fn describe_diff() -> OperationSpec {
 }
 
 pub(crate) fn describe_cancel() -> OperationSpec {
-    describe::removal().with_responses(&[(
+    describe::removal().with_responses(&[response::problem(
         409,
         "The version has already taken effect",
-        Content::Problem,
     )])
 }
 
@@ -644,22 +609,13 @@ pub(crate) fn describe_remove() -> OperationSpec {
     describe::removal()
         .with_parameters(&[FROM_PARAMETER, IF_MATCH])
         .with_responses(&[
-            (
+            response::problem(
                 409,
                 "A limit is reached, an update is not finished, or the seal lies in the future",
-                Content::Problem,
             ),
-            (412, "`If-Match` names another version", Content::Problem),
-            (
-                422,
-                "The name, the time or the body is not valid",
-                Content::Problem,
-            ),
-            (
-                428,
-                "A version is staged, so `If-Match` is needed",
-                Content::Problem,
-            ),
+            response::problem(412, "`If-Match` names another version"),
+            response::problem(422, "The name, the time or the body is not valid"),
+            response::problem(428, "A version is staged, so `If-Match` is needed"),
         ])
 }
 
@@ -668,13 +624,12 @@ pub(crate) fn describe_write() -> OperationSpec {
         .with_parameters(&[ALLOW_EMPTY_PARAMETER])
         .without_statuses(&[204])
         .with_responses(&[
-            (
+            response::json::<DocumentReceipt>(
                 200,
                 "The new version, or the existing version with the same body",
-                Content::json::<DocumentReceipt>(),
             ),
-            (201, "The first version", Content::json::<DocumentReceipt>()),
-            (408, "Reading the request body timed out", Content::Problem),
-            (413, "The body is too large", Content::Problem),
+            response::json::<DocumentReceipt>(201, "The first version"),
+            response::BODY_TIMEOUT,
+            response::problem(413, "The body is too large"),
         ])
 }

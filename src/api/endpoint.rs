@@ -7,7 +7,8 @@ use ringfort_http::route::Route;
 /// The routes of one handler module. [`crate::routes`] combines those of all modules.
 pub(crate) struct Routes {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// The path parameters of these routes, in addition to [`crate::parameter::IN_ANY_PATH`].
+    /// The path parameters of these routes, in addition to
+    /// [`crate::parameter::COMMON_PATH_PARAMETERS`].
     pub(crate) in_path: Vec<Parameter>,
 }
 

@@ -13,10 +13,10 @@ use futures_util::stream;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use ringfort_diagnostics::timeline::events::{EventBatch, EventId};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -71,10 +71,7 @@ pub async fn events(
         None | Some("true") => true,
         Some("false") => false,
         Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "`follow` is true or false",
-            ));
+            return Err(bad_parameter("`follow` is true or false"));
         }
     };
 
@@ -139,18 +136,23 @@ impl EventStream {
         }
 
         self.new_events.mark_unchanged();
-        // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.has_started {
-            ": beat\n\n".to_owned()
-        } else {
-            format!("retry: {RECONNECT_DELAY_MS}\n\n")
-        };
+        let mut chunk = begin_chunk(self.has_started);
         self.has_started = true;
 
         let batch = self.node.timeline.events_after(self.last_event_id);
         self.last_event_id = Some(batch.last);
         append_events(&batch, &mut chunk);
         Some(chunk)
+    }
+}
+
+/// Begins a chunk of server-sent events. The first one sets the reconnection delay, and each later
+/// one has a comment that serves as a keep-alive.
+pub(crate) fn begin_chunk(has_started: bool) -> String {
+    if has_started {
+        ": beat\n\n".to_owned()
+    } else {
+        format!("retry: {RECONNECT_DELAY_MS}\n\n")
     }
 }
 
@@ -199,11 +201,7 @@ fn describe_events() -> OperationSpec {
         seconds";
     let responses = [
         (200, description, Content::Events),
-        (
-            503,
-            "Too many streams are open, or the node is stopping",
-            Content::Problem,
-        ),
+        response::problem(503, "Too many streams are open, or the node is stopping"),
     ];
     describe::from_responses(&responses).with_parameters(EVENTS_PARAMETERS)
 }

@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::comma_separated;
 use crate::parameter::{self, Parameter, ParameterType};
@@ -403,14 +403,10 @@ const IF_MATCH: Parameter = parameter::header(
 
 fn describe_bucket() -> OperationSpec {
     describe::from_responses(&[
-        (
-            400,
-            "The key, a parameter or a header is invalid",
-            Content::Problem,
-        ),
-        (404, "There is no such bucket", Content::Problem),
-        (422, "The bucket is not of kind `file`", Content::Problem),
-        (500, "What is stored is damaged", Content::Problem),
+        response::problem(400, "The key, a parameter or a header is invalid"),
+        response::problem(404, "There is no such bucket"),
+        response::problem(422, "The bucket is not of kind `file`"),
+        response::problem(500, "What is stored is damaged"),
     ])
 }
 
@@ -418,12 +414,8 @@ fn describe_file() -> OperationSpec {
     describe_bucket()
         .with_parameters(&[IF_MATCH])
         .with_responses(&[
-            (
-                412,
-                "The condition does not hold; nothing was changed",
-                Content::Problem,
-            ),
-            (414, "The key is longer than 1 KiB", Content::Problem),
+            response::problem(412, "The condition does not hold; nothing was changed"),
+            response::problem(414, "The key is longer than 1 KiB"),
         ])
 }
 
@@ -448,15 +440,14 @@ fn describe_upload() -> OperationSpec {
 
     let operation =
         describe_file().with_parameters(&parameters).with_responses(&describe::mutation().responses).with_responses(&[
-            (200, "The file is on disk, and is the current version", Content::json::<FileView>()),
-            (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
-            (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
-            (413, "The file is larger than 1 GiB", Content::Problem),
-            (415, "The request has a `Content-Encoding`, or is a form", Content::Problem),
-            (
+            response::json::<FileView>(200, "The file is on disk, and is the current version"),
+            response::problem(400, "The key or a header is invalid, or the body is incomplete"),
+            response::problem(409, "The file has too many unfinished uploads, or this one was dropped"),
+            response::problem(413, "The file is larger than 1 GiB"),
+            response::problem(415, "The request has a `Content-Encoding`, or is a form"),
+            response::problem(
                 422,
                 "The digest differs, the key or the size is out of range, or the bucket is not of kind `file`",
-                Content::Problem,
             ),
         ]);
     operation
@@ -472,15 +463,14 @@ fn describe_remove() -> OperationSpec {
     describe_file()
         .with_parameters(&[kv::IDEMPOTENCY_KEY_HEADER])
         .with_responses(&describe::mutation().responses)
-        .with_responses(&[(
+        .with_responses(&[response::empty(
             204,
             "The file is deleted, or did not exist",
-            Content::Nothing,
         )])
 }
 
 fn describe_list() -> OperationSpec {
     describe_bucket()
         .with_parameters(LIST_PARAMETERS)
-        .with_responses(&[(200, "A page, in byte order", Content::json::<FileList>())])
+        .with_responses(&[response::json::<FileList>(200, "A page, in byte order")])
 }

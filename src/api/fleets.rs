@@ -10,9 +10,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::definitions::NamedDefinition;
-use crate::describe::{self, Content, OperationSpec};
+use crate::definitions::{NamedDefinition, put_status};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::devices::DeviceRow;
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
@@ -79,7 +80,7 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/fleets/{name}/devices/{id}", Need::Admin, "Get a device's keys and status", show_device)
                 .described(|| {
                     describe_read::<DeviceDetails>("The device's state, alarms and keys; any valid id works")
-                        .with_responses(&[(422, "The device id is invalid", Content::Problem)])
+                        .with_responses(&[response::problem(422, "The device id is invalid")])
                 }),
             Route::delete(
                 "/v1/fleets/{name}/devices/{id}",
@@ -146,12 +147,7 @@ async fn define(
         })
         .await?;
 
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok((status, Json(node.fleets.view(name).await?)))
+    Ok((put_status(is_new), Json(node.fleets.view(name).await?)))
 }
 
 async fn remove(
@@ -173,10 +169,8 @@ async fn block_or_unblock(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(DeviceIds { ids }): JsonBody<DeviceIds>,
 ) -> Result<Json<FleetView>, Problem> {
-    let DeviceIds { ids } = body::document(&node, &headers, body).await?;
     let name = fleet_name(&uri)?;
     let is_blocked = uri.path().ends_with("/block");
 
@@ -232,9 +226,9 @@ async fn forget_device(
 
 fn describe_read<T: JsonSchema>(description: &'static str) -> OperationSpec {
     describe::from_responses(&[
-        (200, description, Content::json::<T>()),
-        (400, "A name or a parameter is invalid", Content::Problem),
-        (404, "There is no such fleet", Content::Problem),
+        response::json::<T>(200, description),
+        response::problem(400, "A name or a parameter is invalid"),
+        response::problem(404, "There is no such fleet"),
     ])
 }
 

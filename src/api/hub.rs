@@ -8,9 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, ParameterType};
+use crate::refusal::not_found;
 use ringfort_diagnostics::summary::Summary;
 use ringfort_http::body;
 use ringfort_http::path::Param;
@@ -70,17 +72,9 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (
-                        200,
-                        "The state after the check-in",
-                        Content::json::<HubView>(),
-                    ),
-                    (
-                        409,
-                        "Neither `hub_url` nor `update_url` is set",
-                        Content::Problem,
-                    ),
-                    (422, "The check-in failed; see `detail`", Content::Problem),
+                    response::json::<HubView>(200, "The state after the check-in"),
+                    response::problem(409, "Neither `hub_url` nor `update_url` is set"),
+                    response::problem(422, "The check-in failed; see `detail`"),
                 ])
             })
             .without_body(),
@@ -136,35 +130,22 @@ pub(crate) fn routes() -> Routes {
 
 fn describe_decision() -> OperationSpec {
     describe::from_responses(&[
-        (204, "The request is decided", Content::Nothing),
-        (404, "There is no such request or bundle", Content::Problem),
-        (409, "The request is no longer open", Content::Problem),
-        (
-            422,
-            "The upload failed, and the request stays open",
-            Content::Problem,
-        ),
+        response::empty(204, "The request is decided"),
+        response::problem(404, "There is no such request or bundle"),
+        response::problem(409, "The request is no longer open"),
+        response::problem(422, "The upload failed, and the request stays open"),
     ])
 }
 
 fn describe_offer() -> OperationSpec {
     let responses = [
-        (
-            200,
-            "The package's plan, or the state of the update",
-            Content::json::<TakenOffer>(),
-        ),
-        (404, "The vendor has no such offer", Content::Problem),
-        (
+        response::json::<TakenOffer>(200, "The package's plan, or the state of the update"),
+        response::problem(404, "The vendor has no such offer"),
+        response::problem(
             409,
             "The offer has changed or is no upgrade, or another update is running",
-            Content::Problem,
         ),
-        (
-            422,
-            "The vendor is unreachable, or its file was refused",
-            Content::Problem,
-        ),
+        response::problem(422, "The vendor is unreachable, or its file was refused"),
     ];
     describe::from_responses(&responses)
         .json_body::<OfferCondition>(json!({ "version": "1.1.0" }))
@@ -187,12 +168,11 @@ async fn check_in(State(node): State<Node>) -> Result<Json<HubView>, Problem> {
 async fn send(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    uri: Uri,
+    JsonBody(SendBundleRequest { bundle }): JsonBody<SendBundleRequest>,
 ) -> Result<StatusCode, Problem> {
-    let (parts, body) = request.into_parts();
-    let SendBundleRequest { bundle } = body::document(&node, &parts.headers, body).await?;
     node.hub
-        .send(&caller, &REQUEST_PARAM.extract(&parts.uri)?, &bundle)
+        .send(&caller, &REQUEST_PARAM.extract(&uri)?, &bundle)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -233,8 +213,7 @@ async fn take_offer(
 ) -> Result<Json<TakenOffer>, Problem> {
     let (parts, body) = request.into_parts();
     let Some(kind) = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?) else {
-        return Err(Problem::new(
-            StatusCode::NOT_FOUND,
+        return Err(not_found(
             "not_found",
             "an offer is a `release` or an `app`",
         ));

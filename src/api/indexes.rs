@@ -17,7 +17,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::definitions::put_status;
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_http::path::Param;
@@ -68,7 +69,7 @@ pub(crate) fn routes() -> Routes {
             .described(describe::removal),
         ],
         in_path: vec![
-            parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports"),
+            parameter::BUCKET_NAME_IN_PATH,
             parameter::path("index", "The index", ParameterType::Text, "country"),
         ],
     }
@@ -113,12 +114,7 @@ async fn define(
         ..node.indexes.view(&bucket, &name).await?
     };
 
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok((status, Json(index)))
+    Ok((put_status(is_new), Json(index)))
 }
 
 async fn remove(
@@ -133,12 +129,11 @@ async fn remove(
 
 fn describe_read<T: JsonSchema>() -> OperationSpec {
     describe::from_responses(&[
-        (
+        response::json::<T>(
             200,
             "The definition of each index, and its build progress on each machine",
-            Content::json::<T>(),
         ),
-        (400, "A name is invalid", Content::Problem),
-        (404, "There is no such bucket or index", Content::Problem),
+        response::problem(400, "A name is invalid"),
+        response::problem(404, "There is no such bucket or index"),
     ])
 }

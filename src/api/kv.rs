@@ -8,13 +8,14 @@ use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use serde_json::json;
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::{
     CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range,
     scoped_idempotency_key, text,
 };
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use crate::value::{AGE_MS, Siblings, no_such_key, read_response, sibling_response, siblings};
 use crate::{changes, describe, ranges};
 use ringfort_base::codec;
@@ -116,10 +117,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some("all") => Consistency::All,
         Some("local") => Consistency::Local,
         Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "consistency is local, quorum or all",
-            ));
+            return Err(bad_parameter("consistency is local, quorum or all"));
         }
     };
     let options = ReadOptions {
@@ -148,10 +146,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
                 .await;
             }
             _ if is_required => {
-                return Err(Problem::bad_request(
-                    "bad_parameter",
-                    "`wait` goes with no other parameter",
-                ));
+                return Err(bad_parameter("`wait` goes with no other parameter"));
             }
             _ => {}
         }
@@ -285,13 +280,11 @@ pub(crate) fn parse_write_options(
 pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "give after or after_b64, not both",
-            ));
+            return Err(bad_parameter("give after or after_b64, not both"));
         }
-        (None, Some(text)) => codec::from_base64(text)
-            .ok_or_else(|| Problem::bad_request("bad_parameter", "after_b64 is not base64"))?,
+        (None, Some(text)) => {
+            codec::from_base64(text).ok_or_else(|| bad_parameter("after_b64 is not base64"))?
+        }
         (after, None) => after.unwrap_or_default().to_vec(),
     };
 
@@ -300,19 +293,7 @@ pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Pro
         after,
         way: Way::Forward,
     };
-    Ok((range, parse_limit(query, LIST_PAGE_MAX)?))
-}
-
-/// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
-pub(crate) fn parse_limit(query: &Query, max: usize) -> Result<usize, Problem> {
-    let limit = query.number("limit")?.unwrap_or(max);
-    if !(1..=max).contains(&limit) {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("limit is 1 to {max}"),
-        ));
-    }
-    Ok(limit)
+    Ok((range, parameter::limit(query, LIST_PAGE_MAX)?))
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
@@ -350,36 +331,22 @@ const READ_PARAMETERS: &[Parameter] = &[
 
 fn describe_read() -> OperationSpec {
     let responses = [
-        (
+        response::stored(
             200,
             "The value. `Ringfort-Expires-In-Ms` is its remaining TTL. `Ringfort-Unavailable-Fields` lists a record's \
              strong fields that could not be read",
-            Content::Stored,
         ),
-        (
-            300,
-            "Several concurrent values; `sibling` picks one",
-            Content::json::<Siblings>(),
-        ),
-        (
-            304,
-            "The value still matches `If-None-Match`",
-            Content::Nothing,
-        ),
-        (400, "The key or a parameter is invalid", Content::Problem),
-        (404, "There is no such bucket or value", Content::Problem),
-        (
+        response::json::<Siblings>(300, "Several concurrent values; `sibling` picks one"),
+        response::empty(304, "The value still matches `If-None-Match`"),
+        response::problem(400, "The key or a parameter is invalid"),
+        response::problem(404, "There is no such bucket or value"),
+        response::problem(
             409,
             "The bucket holds files. With `wait`: an update is not finished, or too many buckets are watched",
-            Content::Problem,
         ),
-        (414, "The key is longer than 1 KiB", Content::Problem),
-        (422, "A parameter is out of range", Content::Problem),
-        (
-            500,
-            "The stored data for this key is corrupt",
-            Content::Problem,
-        ),
+        response::problem(414, "The key is longer than 1 KiB"),
+        response::problem(422, "A parameter is out of range"),
+        response::problem(500, "The stored data for this key is corrupt"),
     ];
     ranges::describe(describe::from_responses(&responses).with_parameters(READ_PARAMETERS))
 }
@@ -445,65 +412,36 @@ pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
 
 pub(crate) fn describe_write_responses() -> OperationSpec {
     describe::from_responses(&[
-        (
+        response::json::<Receipt>(
             200,
             "The write is on disk. In a strong bucket, a PUT returns the new `ETag`",
-            Content::json::<Receipt>(),
         ),
-        (
-            400,
-            "The key, the context or a header is invalid",
-            Content::Problem,
-        ),
-        (404, "There is no such bucket", Content::Problem),
-        (408, "Reading the request body timed out", Content::Problem),
-        (
+        response::problem(400, "The key, the context or a header is invalid"),
+        response::problem(404, "There is no such bucket"),
+        response::BODY_TIMEOUT,
+        response::problem(
             409,
             "The bucket takes no values, the idempotency key was used for another request, or there are too many \
              siblings",
-            Content::Problem,
         ),
-        (
-            412,
-            "The precondition failed; nothing was changed",
-            Content::Problem,
-        ),
-        (
+        response::problem(412, "The precondition failed; nothing was changed"),
+        response::problem(
             413,
             "The value exceeds 1 MiB, or the key's siblings together are too large",
-            Content::Problem,
         ),
-        (414, "The key is longer than 1 KiB", Content::Problem),
-        (
+        response::problem(414, "The key is longer than 1 KiB"),
+        response::problem(
             422,
             "A parameter is out of range, or a condition, a `ttl` or the value does not suit the kind of the bucket",
-            Content::Problem,
         ),
-        (
-            428,
-            "A deletion needs the context of a read",
-            Content::Problem,
-        ),
-        (
-            429,
-            "Too many idempotency keys for this key",
-            Content::Problem,
-        ),
-        (
-            500,
-            "The stored data for this key is corrupt",
-            Content::Problem,
-        ),
-        (
+        response::problem(428, "A deletion needs the context of a read"),
+        response::problem(429, "Too many idempotency keys for this key"),
+        response::problem(500, "The stored data for this key is corrupt"),
+        response::problem(
             504,
             "Whether the write is stored is unknown; it may still take effect later",
-            Content::Problem,
         ),
-        (
-            507,
-            "The disk is full; nothing was stored",
-            Content::Problem,
-        ),
+        response::problem(507, "The disk is full; nothing was stored"),
     ])
 }
 

@@ -25,10 +25,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::batch::EncodedValue;
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use ringfort_http::count::OutcomeOverride;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
@@ -177,8 +178,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 
 async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
     if query.bytes("equals").or(query.bytes("starts")).is_some() {
-        return Err(Problem::bad_request(
-            "bad_parameter",
+        return Err(bad_parameter(
             "`equals` and `starts` need an `index`; for keys use `prefix`",
         ));
     }
@@ -212,12 +212,7 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, 
 }
 
 fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem> {
-    let bad_cursor = || {
-        Problem::bad_request(
-            "bad_parameter",
-            "with an `index`, `after` is the `next` of the page before",
-        )
-    };
+    let bad_cursor = || bad_parameter("with an `index`, `after` is the `next` of the page before");
     let decode_cursor = |text| {
         codec::from_base64url(text).filter(|position| {
             position.len() <= POSITION_BYTES_MAX && index::key_of(position).is_some()
@@ -242,7 +237,7 @@ fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
         reverse: query.flag("reverse")?,
-        limit: kv::parse_limit(query, LIST_PAGE_MAX)?,
+        limit: parameter::limit(query, LIST_PAGE_MAX)?,
         with_values: query.flag("values")?,
     })
 }
@@ -300,13 +295,9 @@ fn describe_list() -> OperationSpec {
     describe::ok::<ListPage>("A page of keys, in byte order or index order")
         .with_parameters(PARAMETERS)
         .with_responses(&[
-            (404, "There is no such bucket or index", Content::Problem),
-            (409, "The bucket holds files", Content::Problem),
-            (
-                422,
-                "The index is numeric, but a condition is not a number",
-                Content::Problem,
-            ),
-            (500, "The stored data is corrupt", Content::Problem),
+            response::problem(404, "There is no such bucket or index"),
+            response::problem(409, "The bucket holds files"),
+            response::problem(422, "The index is numeric, but a condition is not a number"),
+            response::problem(500, "The stored data is corrupt"),
         ])
 }

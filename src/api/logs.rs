@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -14,17 +14,19 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::events;
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, out_of_range};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
 use ringfort_diagnostics::log_search::{Follower, LogPage, LogQuery, SetLevelError, SilentView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, logs, query, sse};
+use ringfort_http::{logs, query, sse};
 use ringfort_node::Node;
 use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_proto::access::scope::Need;
@@ -34,8 +36,6 @@ use ringfort_runtime::caller::Caller;
 
 /// How often the nodes are polled for new lines while a client follows the log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a client waits before it reconnects to a closed event stream.
-const RECONNECT_DELAY_MS: u32 = 2000;
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -57,21 +57,12 @@ pub(crate) fn routes() -> Routes {
                 let example =
                     json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
                 let responses = [
-                    (
+                    response::json::<SetLogLevelResponse>(
                         200,
                         "The new level; `refused` lists nodes that did not apply it",
-                        Content::json::<SetLogLevelResponse>(),
                     ),
-                    (
-                        400,
-                        "The body is not JSON, or the node is invalid",
-                        Content::Problem,
-                    ),
-                    (
-                        422,
-                        "The target, level or duration is out of range",
-                        Content::Problem,
-                    ),
+                    response::problem(400, "The body is not JSON, or the node is invalid"),
+                    response::problem(422, "The target, level or duration is out of range"),
                 ];
 
                 describe::from_responses(&responses).json_body::<SetLogLevelRequest>(example)
@@ -122,7 +113,7 @@ struct LogStream {
 
 /// Converts an invalid search into a 400 response.
 fn bad_search(error: SearchError) -> Problem {
-    Problem::bad_request("bad_parameter", error.to_string())
+    bad_parameter(error.to_string())
 }
 
 pub async fn show(
@@ -196,12 +187,7 @@ impl LogStream {
         }
 
         let page = self.follower.next(&self.node.log_search).await;
-        // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.has_started {
-            ": beat\n\n".to_owned()
-        } else {
-            format!("retry: {RECONNECT_DELAY_MS}\n\n")
-        };
+        let mut chunk = events::begin_chunk(self.has_started);
         self.has_started = true;
         self.append_events(&page, &mut chunk);
         Some(chunk)
@@ -229,15 +215,10 @@ impl LogStream {
 pub async fn set_level(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(change): JsonBody<SetLogLevelRequest>,
 ) -> Result<Json<SetLogLevelResponse>, Problem> {
-    let (parts, body) = request.into_parts();
-    let change: SetLogLevelRequest = body::document(&node, &parts.headers, body).await?;
     let level = Level::parse(&change.level).ok_or_else(|| {
-        Problem::unprocessable(
-            "out_of_range",
-            "level: one of error, warn, info, debug and trace; nothing was changed",
-        )
+        out_of_range("level: one of error, warn, info, debug and trace; nothing was changed")
     })?;
     let for_ms = query::ttl_ms("for", &change.lasts)?;
 
@@ -259,7 +240,7 @@ pub async fn set_level(
         .set_level(&caller, target_node, &change.target, level, for_ms)
         .await;
     let refused = result.map_err(|error| match error {
-        SetLevelError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
+        SetLevelError::Level(error) => out_of_range(error.to_string()),
         SetLevelError::Node(error) => error.into(),
     })?;
 
@@ -359,11 +340,7 @@ fn describe_logs() -> OperationSpec {
              that list",
             Content::JsonOrEvents(describe::schema::<LogPage>()),
         ),
-        (
-            503,
-            "Too many streams are open, or the node is stopping",
-            Content::Problem,
-        ),
+        response::problem(503, "Too many streams are open, or the node is stopping"),
     ];
     describe::from_responses(&responses).with_parameters(SHOW_PARAMETERS)
 }

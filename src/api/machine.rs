@@ -1,17 +1,16 @@
 //! Uploads a machine's certificate and restarts a machine, so that an admin needs no shell on it.
 
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, ParameterType};
-use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -70,11 +69,8 @@ pub struct UploadCertificateRequest {
 async fn upload(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(UploadCertificateRequest { certificate, key }): JsonBody<UploadCertificateRequest>,
 ) -> Result<Json<CertificateView>, Problem> {
-    let UploadCertificateRequest { certificate, key } =
-        body::document(&node, &headers, body).await?;
     let view = node
         .uploads
         .put(&caller, certificate.as_bytes(), key.as_bytes())
@@ -108,18 +104,16 @@ fn describe_upload() -> OperationSpec {
 
 fn describe_restart() -> OperationSpec {
     describe::from_responses(&[
-        (204, "The restart has begun", Content::Nothing),
-        (400, "The name is invalid", Content::Problem),
-        (404, "There is no such machine", Content::Problem),
-        (
+        response::empty(204, "The restart has begun"),
+        response::problem(400, "The name is invalid"),
+        response::problem(404, "There is no such machine"),
+        response::problem(
             409,
             "Requests would fail without the machine, an update is running, or it could not start again",
-            Content::Problem,
         ),
-        (
+        response::problem(
             504,
             "The machine is not restarting, but the audit may record the request",
-            Content::Problem,
         ),
     ])
 }

@@ -23,7 +23,7 @@ use ringfort_runtime::telemetry::Operation;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers;
 use crate::kv::{self, EMPTY_KEY_PATH, KEY_PATH};
@@ -114,16 +114,14 @@ fn describe_patch() -> OperationSpec {
         .with_parameters(PARAMETERS)
         .without_statuses(&[412, 428, 429])
         .with_responses(&[
-            (200, "The change is stored on disk", Content::json::<Receipt>()),
-            (
+            response::json::<Receipt>(200, "The change is stored on disk"),
+            response::problem(
                 409,
                 "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
-                Content::Problem,
             ),
-            (
+            response::problem(
                 422,
                 "The patch is malformed, or conflicts with the bucket, a field's type or a limit; nothing was changed",
-                Content::Problem,
             ),
         ]);
 

@@ -10,8 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::NAME_BYTES_MAX;
@@ -108,12 +107,8 @@ fn describe_nodes() -> OperationSpec {
         stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
         comma-separated URLs, best first. Send the next request to the first that responds";
     let responses = [
-        (200, description, Content::json::<Nodes>()),
-        (
-            304,
-            "The list still matches `If-None-Match`",
-            Content::Nothing,
-        ),
+        response::json::<Nodes>(200, description),
+        response::empty(304, "The list still matches `If-None-Match`"),
     ];
     describe::from_responses(&responses).with_parameters(NODES_PARAMETERS)
 }

@@ -9,7 +9,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{Content, OperationSpec, ResponseSpec, response};
 use crate::endpoint::{Endpoint, Routes, is_empty_key_path};
 use crate::parameter::{COMMON_PATH_PARAMETERS, Parameter};
 use ringfort_base::release;
@@ -161,10 +161,9 @@ fn operation_object(
     spec: OperationSpec,
 ) -> Value {
     let has_query = spec.parameters.iter().any(Parameter::is_in_query);
-    let bad_query = has_query.then_some((
+    let bad_query = has_query.then_some(response::problem(
         400,
         "A parameter is unknown, invalid or repeated",
-        Content::Problem,
     ));
 
     let mut responses = Map::new();
@@ -255,30 +254,26 @@ fn event_schema() -> Value {
 }
 
 /// The error responses that any route with this access requirement can return.
-fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
+fn common_error_responses(need: Need) -> Vec<ResponseSpec> {
     let mut errors = vec![
-        (
+        response::problem(
             421,
             "Over plain HTTP: `Host` does not name this node; nothing was done",
-            Content::Problem,
         ),
-        (
+        response::problem(
             431,
             "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body",
-            Content::Problem,
         ),
     ];
     if need != Need::Nothing {
-        errors.push((401, "The token is missing or invalid", Content::Problem));
-        errors.push((
+        errors.push(response::problem(401, "The token is missing or invalid"));
+        errors.push(response::problem(
             429,
             "The device has exceeded its fleet's rate limit",
-            Content::Problem,
         ));
-        errors.push((
+        errors.push(response::problem(
             403,
             "The token lacks the required scope, or is limited to other data",
-            Content::Problem,
         ));
         let unavailable = if matches!(need, Need::Operate | Need::Admin) {
             "The node is overloaded or stopping, or cannot reach the control group to verify the caller's access \
@@ -286,7 +281,7 @@ fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
         } else {
             "The node is overloaded or stopping; nothing was changed"
         };
-        errors.push((503, unavailable, Content::Problem));
+        errors.push(response::problem(503, unavailable));
     }
     errors
 }

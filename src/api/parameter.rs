@@ -5,6 +5,7 @@ use axum::http::Uri;
 use schemars::{Schema, json_schema};
 use serde_json::{Value, json};
 
+use crate::refusal::bad_parameter;
 use ringfort_base::limits::{KEY_BYTES_MAX, REPLICAS_MAX};
 use ringfort_base::schema;
 use ringfort_http::problem::Problem;
@@ -25,6 +26,10 @@ pub(crate) const COMMON_PATH_PARAMETERS: &[Parameter] = &[
         "EDDF",
     ),
 ];
+
+/// The `{name}` of the routes below `/v1/buckets`.
+pub(crate) const BUCKET_NAME_IN_PATH: Parameter =
+    path("name", "The bucket", ParameterType::BUCKET_NAME, "airports");
 
 /// The type and constraints of a parameter, as declared in the OpenAPI document.
 #[derive(Clone, Copy)]
@@ -174,4 +179,18 @@ pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
         .filter(|parameter| parameter.is_in_query())
         .map(|parameter| parameter.name);
     Query::parse_with_list(uri, names, "")
+}
+
+/// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
+pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
+    limit_or(query, max, max)
+}
+
+/// Parses the page size `limit`, which must be 1 to `max`.
+pub(crate) fn limit_or(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
+    let limit = query.number("limit")?.unwrap_or(default);
+    if !(1..=max).contains(&limit) {
+        return Err(bad_parameter(format!("limit is 1 to {max}")));
+    }
+    Ok(limit)
 }

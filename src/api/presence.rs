@@ -10,10 +10,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, not_found, out_of_range};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
@@ -58,8 +58,8 @@ pub(crate) fn routes() -> Routes {
                 describe_route(
                     &[],
                     &[
-                        (204, "The id is no longer present", Content::Nothing),
-                        OUTCOME_UNKNOWN,
+                        response::empty(204, "The id is no longer present"),
+                        response::OUTCOME_UNKNOWN,
                     ],
                 )
             }),
@@ -74,12 +74,8 @@ pub(crate) fn routes() -> Routes {
                 describe_route(
                     &[],
                     &[
-                        (200, "The id is present", Content::json::<Present>()),
-                        (
-                            404,
-                            "The id is not present, or there is no such bucket",
-                            Content::Problem,
-                        ),
+                        response::json::<Present>(200, "The id is present"),
+                        response::problem(404, "The id is not present, or there is no such bucket"),
                     ],
                 )
             }),
@@ -109,12 +105,6 @@ pub struct PresenceReceipt {
     pub written: bool,
 }
 
-const OUTCOME_UNKNOWN: describe::ResponseSpec = (
-    504,
-    "Whether the request took effect is unknown",
-    Content::Problem,
-);
-
 fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
     let invalid_id = || {
@@ -143,8 +133,7 @@ async fn renew(
 
     let payload = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     if std::str::from_utf8(&payload.bytes).is_err() {
-        return Err(Problem::unprocessable(
-            "out_of_range",
+        return Err(out_of_range(
             "the value of a present id is JSON or UTF-8 text; nothing was changed",
         ));
     }
@@ -174,27 +163,20 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
 
     match node.presence.get(&bucket, &id).await? {
         Some(present) => Ok(Json(present)),
-        None => Err(Problem::new(
-            StatusCode::NOT_FOUND,
-            "not_present",
-            "this id is not present",
-        )),
+        None => Err(not_found("not_present", "this id is not present")),
     }
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
-    let limit = crate::kv::parse_limit(&query, LIST_PAGE_MAX)?;
+    let limit = parameter::limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {
         None | Some("false") => limit,
         // A page of zero ids leaves only the count.
         Some("true" | "") => 0,
         Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "`count` is true or false",
-            ));
+            return Err(bad_parameter("`count` is true or false"));
         }
     };
     let prefix = query.text("prefix")?.unwrap_or_default();
@@ -207,10 +189,10 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 /// Describes a presence route, adding the error responses that all presence routes have.
 fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let errors = [
-        (400, "The id or a parameter is invalid", Content::Problem),
-        (404, "There is no such bucket", Content::Problem),
-        (409, "The bucket holds files", Content::Problem),
-        (414, "The id is longer than 1 KiB", Content::Problem),
+        response::problem(400, "The id or a parameter is invalid"),
+        response::problem(404, "There is no such bucket"),
+        response::problem(409, "The bucket holds files"),
+        response::problem(414, "The id is longer than 1 KiB"),
     ];
     describe::from_responses(&errors)
         .with_responses(responses)
@@ -226,25 +208,19 @@ const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
 
 fn describe_renew() -> OperationSpec {
     let responses = [
-        (
+        response::json::<PresenceReceipt>(
             200,
             "The id is present. `written` is false for a renewal, which needs no disk write",
-            Content::json::<PresenceReceipt>(),
         ),
-        (408, "Reading the request body timed out", Content::Problem),
-        (
+        response::BODY_TIMEOUT,
+        response::problem(
             409,
             "The bucket holds files, a limit is reached, or an update is not finished",
-            Content::Problem,
         ),
-        (413, "The value is larger than 1 KiB", Content::Problem),
-        (
-            422,
-            "The TTL is out of range, or the value is not UTF-8",
-            Content::Problem,
-        ),
-        OUTCOME_UNKNOWN,
-        (507, "The disk is full", Content::Problem),
+        response::problem(413, "The value is larger than 1 KiB"),
+        response::problem(422, "The TTL is out of range, or the value is not UTF-8"),
+        response::OUTCOME_UNKNOWN,
+        response::problem(507, "The disk is full"),
     ];
     describe_route(RENEW_PARAMETERS, &responses)
         .body(
@@ -285,10 +261,9 @@ const LIST_PARAMETERS: &[Parameter] = &[
 fn describe_list() -> OperationSpec {
     describe_route(
         LIST_PARAMETERS,
-        &[(
+        &[response::json::<Listing>(
             200,
             "The count for the prefix, and a page in byte order",
-            Content::json::<Listing>(),
         )],
     )
 }

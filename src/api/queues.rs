@@ -21,10 +21,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::direct::call_without_router;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, out_of_range};
 use crate::{headers, kv};
 use ringfort_base::{schema, time};
 use ringfort_features::queues::nested::JobRun;
@@ -287,15 +288,11 @@ impl JobReport for LeaseExtension {
 
 fn with_error_responses(spec: OperationSpec) -> OperationSpec {
     spec.with_responses(&[
-        (400, "The request cannot be read", Content::Problem),
-        (404, "There is no such bucket", Content::Problem),
-        (409, "The bucket is not a queue", Content::Problem),
-        (
-            422,
-            "A parameter or field is out of range",
-            Content::Problem,
-        ),
-        (500, "The stored group is damaged", Content::Problem),
+        response::problem(400, "The request cannot be read"),
+        response::problem(404, "There is no such bucket"),
+        response::problem(409, "The bucket is not a queue"),
+        response::problem(422, "A parameter or field is out of range"),
+        response::problem(500, "The stored group is damaged"),
     ])
 }
 
@@ -305,24 +302,15 @@ fn describe_queue_change() -> OperationSpec {
 
 fn describe_put() -> OperationSpec {
     let responses = [
-        (
-            200,
-            "A majority has the job on disk",
-            Content::json::<PutJobResponse>(),
-        ),
-        (408, "The body came too slowly", Content::Problem),
-        (
+        response::json::<PutJobResponse>(200, "A majority has the job on disk"),
+        response::problem(408, "The body came too slowly"),
+        response::problem(
             409,
             "The bucket is not a queue, the Idempotency-Key belongs to another job, or a job has \
              filled its own group",
-            Content::Problem,
         ),
-        (413, "The job is larger than 64 KiB", Content::Problem),
-        (
-            429,
-            "The group is full, or the device has reached a limit",
-            Content::Problem,
-        ),
+        response::problem(413, "The job is larger than 64 KiB"),
+        response::problem(429, "The group is full, or the device has reached a limit"),
     ];
     describe_queue_change()
         .with_parameters(PUT_PARAMETERS)
@@ -338,10 +326,9 @@ fn describe_put() -> OperationSpec {
 fn describe_take() -> OperationSpec {
     describe_queue_change()
         .with_parameters(TAKE_PARAMETERS)
-        .with_responses(&[(
+        .with_responses(&[response::json::<Jobs>(
             200,
             "The jobs; none if none is ready",
-            Content::json::<Jobs>(),
         )])
 }
 
@@ -349,20 +336,18 @@ fn describe_report<R: JobReport>() -> OperationSpec {
     describe_queue_change()
         .json_body::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" }))
         .with_responses(&[
-            (204, "A majority has the report on disk", Content::Nothing),
-            (
+            response::empty(204, "A majority has the report on disk"),
+            response::problem(
                 409,
                 "The receipt is no longer valid, or the bucket is not a queue",
-                Content::Problem,
             ),
         ])
 }
 
 fn describe_report_with_next<R: JobReport>() -> OperationSpec {
-    describe_report::<R>().with_responses(&[(
+    describe_report::<R>().with_responses(&[response::json::<Jobs>(
         200,
         "A majority has the report on disk, and `next` has taken this job",
-        Content::json::<Jobs>(),
     )])
 }
 
@@ -455,10 +440,7 @@ async fn take_jobs(
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
-        limit: match query.bytes("limit") {
-            Some(_) => kv::parse_limit(&query, JOBS_PER_TAKE_MAX)?,
-            None => 1,
-        },
+        limit: parameter::limit_or(&query, 1, JOBS_PER_TAKE_MAX)?,
         wait: wait.unwrap_or_default(),
         began: time::mono(),
         is_for_app: false,
@@ -471,8 +453,7 @@ async fn take_jobs(
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
     {
-        return Err(Problem::bad_request(
-            "bad_parameter",
+        return Err(bad_parameter(
             "a take has no body; give its options in the query",
         ));
     }
@@ -546,12 +527,8 @@ async fn report<R: JobReport>(
     )?;
     let next = job_report.take_next();
     let (receipt, report) = job_report.into_report()?;
-    let invalid_receipt = || {
-        Problem::unprocessable(
-            "out_of_range",
-            "receipt: give the `receipt` of a take; nothing was changed",
-        )
-    };
+    let invalid_receipt =
+        || out_of_range("receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
 
     let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;

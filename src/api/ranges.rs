@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, RequestedRange};
 use ringfort_proto::kv::object::Sibling;
@@ -81,12 +81,11 @@ const PARAMETERS: &[Parameter] = &[
 /// Adds the range headers and their responses to the description of a read.
 pub(crate) fn describe(read: OperationSpec) -> OperationSpec {
     read.with_parameters(PARAMETERS).with_responses(&[
-        (206, "The bytes that `Content-Range` names", Content::Stored),
-        (412, "`If-Match` names another version", Content::Problem),
-        (
+        response::stored(206, "The bytes that `Content-Range` names"),
+        response::problem(412, "`If-Match` names another version"),
+        response::problem(
             416,
             "The range starts past the end of the value; `Content-Range` has the size",
-            Content::Problem,
         ),
     ])
 }

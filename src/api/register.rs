@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
+use crate::refusal::{bad_parameter, not_found};
 use crate::{headers, kv, lists, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
@@ -156,7 +157,7 @@ pub(crate) fn routes() -> Routes {
             .without_body(),
         ],
         in_path: vec![
-            parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports"),
+            parameter::BUCKET_NAME_IN_PATH,
             parameter::path(
                 "id",
                 "The id: arbitrary bytes as one percent-encoded path segment, with a slash as %2F",
@@ -358,8 +359,7 @@ async fn release(
         None | Some("keep") => false,
         Some("drop") => true,
         Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
+            return Err(bad_parameter(
                 "`state` is keep or drop; nothing was changed",
             ));
         }
@@ -389,8 +389,7 @@ async fn lookup(State(node): State<Node>, request: Request) -> Result<Json<IdVie
 async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
     let (view, state) = node.registers.lookup(&name, &id).await?;
-    let state = state
-        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
+    let state = state.ok_or_else(|| not_found("no_state", "this id has no state"))?;
     Ok(state_response(
         Some(&state),
         view.fence,
@@ -434,7 +433,7 @@ async fn list_refused_states(
         None
     };
     let after = query.text("after")?.unwrap_or_default();
-    let limit = kv::parse_limit(&query, REFUSED_PAGE_MAX)?;
+    let limit = parameter::limit(&query, REFUSED_PAGE_MAX)?;
 
     let (states, next) = node
         .registers
@@ -475,12 +474,8 @@ async fn restore(
 ) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
-    let missing_state_name = || {
-        Problem::bad_request(
-            "bad_parameter",
-            "`kept` names the refused state; nothing was changed",
-        )
-    };
+    let missing_state_name =
+        || bad_parameter("`kept` names the refused state; nothing was changed");
     let if_match = headers::text(&headers, &header::IF_MATCH)?
         .filter(|etag| *etag != "*")
         .map(|etag| etag.trim_start_matches("W/"));

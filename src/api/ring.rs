@@ -4,16 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::extract::{Request, State};
+use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
 use ringfort_cluster::locate::KeyLocation;
@@ -23,7 +23,7 @@ use ringfort_cluster::ring::RingView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query};
+use ringfort_http::{path, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -52,14 +52,13 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (
+                    response::json::<KeyLocation>(
                         200,
                         "The key's replicas, including those that timed out",
-                        Content::json::<KeyLocation>(),
                     ),
-                    (400, "The key or a parameter is invalid", Content::Problem),
-                    (404, "There is no such bucket", Content::Problem),
-                    (414, "The key is longer than 1 KiB", Content::Problem),
+                    response::problem(400, "The key or a parameter is invalid"),
+                    response::problem(404, "There is no such bucket"),
+                    response::problem(414, "The key is longer than 1 KiB"),
                 ])
             }),
             Route::get(
@@ -96,11 +95,8 @@ pub(crate) fn routes() -> Routes {
             .described(describe_pause),
             Route::post("/v1/ring/resume", Need::Operate, "Resume handoff", resume)
                 .described(|| {
-                    describe::mutation().with_responses(&[(
-                        204,
-                        "Handoff is not paused",
-                        Content::Nothing,
-                    )])
+                    describe::mutation()
+                        .with_responses(&[response::empty(204, "Handoff is not paused")])
                 })
                 .without_body(),
             Route::get(
@@ -130,11 +126,8 @@ pub(crate) fn routes() -> Routes {
                 clear_plan,
             )
             .described(|| {
-                describe::mutation().with_responses(&[(
-                    204,
-                    "No plan is staged now",
-                    Content::Nothing,
-                )])
+                describe::mutation()
+                    .with_responses(&[response::empty(204, "No plan is staged now")])
             }),
             Route::post(
                 "/v1/plan/commit",
@@ -192,10 +185,8 @@ pub async fn convergence(State(node): State<Node>) -> Json<Convergence> {
 pub async fn pause(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(PauseRequest { reason, lasts }): JsonBody<PauseRequest>,
 ) -> Result<StatusCode, Problem> {
-    let (parts, body) = request.into_parts();
-    let PauseRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let duration = match lasts {
         Some(text) => Duration::from_millis(query::ttl_ms("for", &text)?),
         None => HANDOFF_PAUSE_DEFAULT,
@@ -241,17 +232,14 @@ pub async fn clear_plan(
 pub async fn commit_plan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    request: Request,
+    JsonBody(request): JsonBody<CommitPlanRequest>,
 ) -> Result<Json<CommitPlanResponse>, Problem> {
-    let (parts, body) = request.into_parts();
-    let CommitPlanRequest {
-        version,
-        accept_loss,
-    } = body::document(&node, &parts.headers, body).await?;
-
-    let layout = node.ring.commit_plan(&caller, version, accept_loss).await?;
+    let layout = node
+        .ring
+        .commit_plan(&caller, request.version, request.accept_loss)
+        .await?;
     Ok(Json(CommitPlanResponse {
-        committed: version,
+        committed: request.version,
         layout,
     }))
 }
@@ -267,7 +255,7 @@ pub async fn key_location(
 
 fn describe_pause() -> OperationSpec {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
-    let paused = (204, "Handoff is paused", Content::Nothing);
+    let paused = response::empty(204, "Handoff is paused");
     describe::mutation()
         .with_responses(&[paused])
         .json_body::<PauseRequest>(example)

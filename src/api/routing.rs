@@ -9,10 +9,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::files::download::FileRequest;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::{bad_parameter, not_found};
 use crate::value::Siblings;
 use crate::{describe, documents, ranges, value};
 use ringfort_base::{checksum, codec};
@@ -160,13 +161,7 @@ async fn route_device_request(
 ) -> Result<Response, Problem> {
     let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
     let path = path::decode(raw_path)?;
-    let no_table = || {
-        Problem::new(
-            StatusCode::NOT_FOUND,
-            "no_route",
-            "this cluster has no routing table in force",
-        )
-    };
+    let no_table = || not_found("no_route", "this cluster has no routing table in force");
     let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
 
     let resolve = async {
@@ -212,7 +207,7 @@ fn redirect_response(url: String, request_uri: &Uri) -> Result<Response, Problem
         None => url,
     };
     let location = header::HeaderValue::from_bytes(url.as_bytes())
-        .map_err(|_invalid| Problem::bad_request("bad_parameter", "the query is not plain text"))?;
+        .map_err(|_invalid| bad_parameter("the query is not plain text"))?;
     Ok((
         StatusCode::TEMPORARY_REDIRECT,
         [(header::LOCATION, location)],
@@ -269,13 +264,9 @@ async fn read_from_bucket(
 }
 
 fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
-    let (_, rule) = table.find(path).ok_or_else(|| {
-        Problem::new(
-            StatusCode::NOT_FOUND,
-            "no_route",
-            "no rule of the routing table fits this path",
-        )
-    })?;
+    let (_, rule) = table
+        .find(path)
+        .ok_or_else(|| not_found("no_route", "no rule of the routing table fits this path"))?;
     rule.target(raw_path).ok_or_else(|| {
         Problem::bad_request(
             "bad_path",
@@ -293,8 +284,7 @@ async fn try_path(
     let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
-        return Err(Problem::bad_request(
-            "bad_parameter",
+        return Err(bad_parameter(
             "`path` is what follows /d, such as /stations/EDDF",
         ));
     }
@@ -356,49 +346,33 @@ fn describe_write() -> OperationSpec {
 
 fn describe_routed_read() -> OperationSpec {
     ranges::describe(OperationSpec::default()).with_responses(&[
-        (
+        response::stored(
             200,
             "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version",
-            Content::Stored,
         ),
-        (
-            300,
-            "Several concurrent values",
-            Content::json::<Siblings>(),
-        ),
-        (
-            304,
-            "The value still matches `If-None-Match`",
-            Content::Nothing,
-        ),
-        (
+        response::json::<Siblings>(300, "Several concurrent values"),
+        response::empty(304, "The value still matches `If-None-Match`"),
+        response::empty(
             307,
             "`Location` is the rule's URL with the request's path and query",
-            Content::Nothing,
         ),
-        (400, "The path is invalid", Content::Problem),
-        (
-            404,
-            "No rule matches, or there is no such bucket or value",
-            Content::Problem,
-        ),
-        (414, "The key is longer than 1 KiB", Content::Problem),
+        response::problem(400, "The path is invalid"),
+        response::problem(404, "No rule matches, or there is no such bucket or value"),
+        response::problem(414, "The key is longer than 1 KiB"),
     ])
 }
 
 fn describe_redirect() -> OperationSpec {
     describe::from_responses(&[
-        (
+        response::empty(
             307,
             "Send the same request to `Location`. The body is not read",
-            Content::Nothing,
         ),
-        (400, "The path is invalid", Content::Problem),
-        (404, "No rule matches", Content::Problem),
-        (
+        response::problem(400, "The path is invalid"),
+        response::problem(404, "No rule matches"),
+        response::problem(
             422,
             "The rule's target is a bucket, which routes can only read",
-            Content::Problem,
         ),
     ])
 }
@@ -420,12 +394,11 @@ const TRY_PATH_PARAMETERS: &[Parameter] = &[
 
 fn describe_try_path() -> OperationSpec {
     let responses = [
-        (
+        response::json::<RouteTestResult>(
             200,
             "The matching rule and its target; null if no rule matches",
-            Content::json::<RouteTestResult>(),
         ),
-        (422, "The time has no zone", Content::Problem),
+        response::problem(422, "The time has no zone"),
     ];
     describe::from_responses(&responses).with_parameters(TRY_PATH_PARAMETERS)
 }

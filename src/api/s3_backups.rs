@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::{describe_listed_restore, run_restore};
-use crate::describe::{self, Content, ResponseSpec};
+use crate::describe::{self, ResponseSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_backup::s3::S3Backup;
@@ -22,11 +22,8 @@ use ringfort_runtime::caller::Caller;
 
 const BACKUP_PARAM: Param = Param::from_pattern("/v1/s3-backups/{name}");
 
-const S3_ERROR_RESPONSE: ResponseSpec = (
-    502,
-    "S3 is unreachable or refuses the request",
-    Content::Problem,
-);
+const S3_ERROR_RESPONSE: ResponseSpec =
+    response::problem(502, "S3 is unreachable or refuses the request");
 
 pub(crate) fn routes() -> Routes {
     Routes {

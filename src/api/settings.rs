@@ -1,6 +1,5 @@
 //! `/v1/settings` reads, changes and tests the cluster-wide settings.
 
-use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -10,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::definitions::NamedDefinition;
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, ParameterType};
 use ringfort_diagnostics::contacts::ContactList;
 use ringfort_diagnostics::trial::Trial;
-use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -128,9 +127,8 @@ async fn set(
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
-    body: Body,
+    JsonBody(PutSettingRequest { value }): JsonBody<PutSettingRequest>,
 ) -> Result<Json<SettingChanged>, Problem> {
-    let PutSettingRequest { value } = body::document(&node, &headers, body).await?;
     let detail = "`value` is a text, a number, true, false or a list of texts; nothing was changed";
     let text =
         to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?;
@@ -199,9 +197,9 @@ async fn test(
 
 fn describe_response<T: JsonSchema>(description: &'static str) -> OperationSpec {
     describe::from_responses(&[
-        (200, description, Content::json::<T>()),
-        (400, "The name is invalid", Content::Problem),
-        (404, "There is no such setting", Content::Problem),
+        response::json::<T>(200, description),
+        response::problem(400, "The name is invalid"),
+        response::problem(404, "There is no such setting"),
     ])
 }
 

@@ -12,10 +12,11 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::definitions::NamedDefinition;
+use crate::definitions::{NamedDefinition, put_status};
 use crate::describe;
-use crate::endpoint::{Describe, Routes};
+use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::parameter::{self, ParameterType};
+use crate::refusal::{bad_parameter, out_of_range};
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
@@ -80,30 +81,15 @@ pub(crate) fn routes() -> Routes {
                 remove,
             )
             .described(|| described::remove().conditional()),
-            Route::post(
+            action_endpoint(
                 "/v1/sinks/{name}/pause",
-                Need::Operate,
                 "Pause a sink; its changes queue up",
-                apply_action,
-            )
-            .described(described::apply_action)
-            .without_body(),
-            Route::post(
-                "/v1/sinks/{name}/resume",
-                Need::Operate,
-                "Resume a paused sink",
-                apply_action,
-            )
-            .described(described::apply_action)
-            .without_body(),
-            Route::post(
+            ),
+            action_endpoint("/v1/sinks/{name}/resume", "Resume a paused sink"),
+            action_endpoint(
                 "/v1/sinks/{name}/copy",
-                Need::Operate,
                 "Send all values again; needs `data` too",
-                apply_action,
-            )
-            .described(described::apply_action)
-            .without_body(),
+            ),
             Route::post(
                 "/v1/sinks/{name}/next",
                 Need::Data,
@@ -189,6 +175,12 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
+fn action_endpoint(path: &'static str, summary: &'static str) -> Endpoint {
+    Route::post(path, Need::Operate, summary, apply_action)
+        .described(described::apply_action)
+        .without_body()
+}
+
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Sinks {
     pub sinks: Vec<SinkView>,
@@ -257,10 +249,7 @@ fn sink_name(uri: &Uri) -> Result<String, Problem> {
 fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(default);
     if !(1..=max).contains(&limit) {
-        return Err(Problem::unprocessable(
-            "out_of_range",
-            format!("limit: from 1 to {max}"),
-        ));
+        return Err(out_of_range(format!("limit: from 1 to {max}")));
     }
     Ok(limit)
 }
@@ -315,18 +304,11 @@ async fn define(
         })
         .await?;
 
-    let status = if defined.is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
+    let view = SinkView {
+        secret: defined.secret,
+        ..node.sinks.view(name, true).await?
     };
-    Ok((
-        status,
-        Json(SinkView {
-            secret: defined.secret,
-            ..node.sinks.view(name, true).await?
-        }),
-    ))
+    Ok((put_status(defined.is_new), Json(view)))
 }
 
 async fn remove(
@@ -382,10 +364,7 @@ async fn next_batch(
     let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
     let lease_ms = query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT);
     if !(LEASE_MS_MIN..=LEASE_MS_MAX).contains(&lease_ms) {
-        return Err(Problem::unprocessable(
-            "out_of_range",
-            "lease: from 1s to 1h",
-        ));
+        return Err(out_of_range("lease: from 1s to 1h"));
     }
     let lease = Duration::from_millis(lease_ms);
 
@@ -453,12 +432,7 @@ async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
-    let missing_hour = || {
-        Problem::bad_request(
-            "bad_parameter",
-            "`hour` is missing; write it as 2026-12-01T14",
-        )
-    };
+    let missing_hour = || bad_parameter("`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing_hour)?;
     let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
 

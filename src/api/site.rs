@@ -8,8 +8,9 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, SiteView};
 use ringfort_http::problem::Problem;
@@ -20,17 +21,11 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;
 use ringfort_runtime::caller::Caller;
 
-const SITE_RESPONSE: describe::ResponseSpec = (
-    200,
-    "The link and the open invite",
-    Content::json::<SiteView>(),
-);
-const NO_LINK: describe::ResponseSpec = (404, "There is no second site", Content::Problem);
-const PEER_FAILED: describe::ResponseSpec = (
-    502,
-    "The other site refused or is unreachable",
-    Content::Problem,
-);
+const SITE_RESPONSE: describe::ResponseSpec =
+    response::json::<SiteView>(200, "The link and the open invite");
+const NO_LINK: describe::ResponseSpec = response::problem(404, "There is no second site");
+const PEER_FAILED: describe::ResponseSpec =
+    response::problem(502, "The other site refused or is unreachable");
 const OCTET_STREAM: &str = "application/octet-stream";
 
 const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
@@ -120,10 +115,8 @@ async fn remove(
 async fn invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(request): JsonBody<InviteRequest>,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
-    let request = body::document(&node, &headers, body).await?;
     let invited = node
         .site
         .invite(&caller, request, &node.authority.now())
@@ -134,10 +127,8 @@ async fn invite(
 async fn link(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(request): JsonBody<LinkRequest>,
 ) -> Result<(StatusCode, Json<SiteView>), Problem> {
-    let request = body::document(&node, &headers, body).await?;
     node.site.link(&caller, request).await?;
     Ok((StatusCode::CREATED, Json(node.site.view().await)))
 }
@@ -192,11 +183,7 @@ fn describe_link() -> OperationSpec {
 
 fn describe_compare() -> OperationSpec {
     describe::from_responses(&[
-        (
-            200,
-            "The result for each bucket",
-            Content::json::<Comparison>(),
-        ),
+        response::json::<Comparison>(200, "The result for each bucket"),
         NO_LINK,
         PEER_FAILED,
     ])
@@ -204,15 +191,11 @@ fn describe_compare() -> OperationSpec {
 
 fn describe_serve_peer() -> OperationSpec {
     describe::from_responses(&[
-        (200, "The response, in an internal format", Content::Stored),
-        (
-            409,
-            "The request conflicts with this site's state",
-            Content::Problem,
-        ),
-        (413, "The request is too large", Content::Problem),
-        (422, "The request is malformed", Content::Problem),
-        (507, "The disk or the change log is full", Content::Problem),
+        response::stored(200, "The response, in an internal format"),
+        response::problem(409, "The request conflicts with this site's state"),
+        response::problem(413, "The request is too large"),
+        response::problem(422, "The request is malformed"),
+        response::problem(507, "The disk or the change log is full"),
     ])
     .body(OCTET_STREAM, describe::BYTES_SCHEMA, json!(""))
 }

@@ -9,10 +9,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::definitions::NamedDefinition;
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
-use crate::endpoint::{Describe, Routes};
+use crate::definitions::{NamedDefinition, put_status};
+use crate::describe::{self, OperationSpec, response};
+use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::parameter::{self, ParameterType};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceView;
@@ -30,7 +29,7 @@ use ringfort_runtime::caller::Caller;
 const SOURCE_PARAM: Param = Param::from_pattern("/v1/sources/{name}");
 const ACTION_PARAM: Param = Param::from_pattern("/v1/sources/{name}/{action}");
 
-const SOURCE_RESPONSE: describe::ResponseSpec = (200, "The source", Content::json::<SourceView>());
+const SOURCE_RESPONSE: describe::ResponseSpec = response::json::<SourceView>(200, "The source");
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -63,30 +62,12 @@ pub(crate) fn routes() -> Routes {
                 remove,
             )
             .described(|| describe::removal().conditional()),
-            Route::post(
-                "/v1/sources/{name}/run",
-                Need::Operate,
-                "Import from a source now",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
-            Route::post(
+            action_endpoint("/v1/sources/{name}/run", "Import from a source now"),
+            action_endpoint(
                 "/v1/sources/{name}/pause",
-                Need::Operate,
                 "Pause a source; no new runs start",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
-            Route::post(
-                "/v1/sources/{name}/resume",
-                Need::Operate,
-                "Resume a paused source",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
+            ),
+            action_endpoint("/v1/sources/{name}/resume", "Resume a paused source"),
             Route::post(
                 "/v1/sources/{name}/approve",
                 Need::Operate,
@@ -104,6 +85,12 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
+fn action_endpoint(path: &'static str, summary: &'static str) -> Endpoint {
+    Route::post(path, Need::Operate, summary, apply_action)
+        .described(describe_action)
+        .without_body()
+}
+
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Sources {
     pub sources: Vec<SourceView>,
@@ -113,10 +100,6 @@ pub struct Sources {
 #[serde(deny_unknown_fields)]
 pub struct SourceApproval {
     pub sha256: String,
-}
-
-fn source_name(uri: &Uri) -> Result<String, Problem> {
-    SOURCE_PARAM.extract(uri)
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
@@ -131,7 +114,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let name = source_name(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
     NamedDefinition::new(&node, Editable::Source, &name)
         .read(|| node.sources.view(&name, may_define(&caller)))
         .await
@@ -144,7 +127,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
-    let (node, name) = (&node, &source_name(&uri)?);
+    let (node, name) = (&node, &SOURCE_PARAM.extract(&uri)?);
     let document: &Document = &body::document(node, &headers, body).await?;
     let is_new = NamedDefinition::new(node, Editable::Source, name)
         .write(&caller, &headers, |author| async move {
@@ -152,12 +135,8 @@ async fn define(
         })
         .await?;
 
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok((status, Json(node.sources.view(name, true).await?)))
+    let view = node.sources.view(name, true).await?;
+    Ok((put_status(is_new), Json(view)))
 }
 
 async fn remove(
@@ -166,7 +145,7 @@ async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    let (node, name) = (&node, &source_name(&uri)?);
+    let (node, name) = (&node, &SOURCE_PARAM.extract(&uri)?);
     NamedDefinition::new(node, Editable::Source, name)
         .write(&caller, &headers, |author| async move {
             node.sources.act(&author, name, TaskAction::Remove).await
@@ -181,7 +160,7 @@ async fn apply_action(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
-    let name = source_name(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
     let action = TaskAction::named(&ACTION_PARAM.extract(&uri)?)?;
 
     node.sources.act(&caller, &name, action).await?;
@@ -195,7 +174,7 @@ async fn approve(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
-    let name = source_name(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
     let SourceApproval { sha256 } = body::document(&node, &headers, body).await?;
     node.sources.approve(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
@@ -204,8 +183,8 @@ async fn approve(
 fn describe_show() -> OperationSpec {
     describe::from_responses(&[
         SOURCE_RESPONSE,
-        (400, "The name is invalid", Content::Problem),
-        (404, "There is no such source", Content::Problem),
+        response::problem(400, "The name is invalid"),
+        response::problem(404, "There is no such source"),
     ])
 }
 

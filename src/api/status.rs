@@ -5,8 +5,7 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 
-use crate::describe;
-use crate::describe::Content;
+use crate::describe::{self, Content, response};
 use crate::endpoint::{Describe, Routes};
 use ringfort_diagnostics::doctor::Examination;
 use ringfort_diagnostics::status::Status;
@@ -31,11 +30,7 @@ pub(crate) fn routes() -> Routes {
             .described(|| {
                 describe::from_responses(&[
                     (200, "The node accepts requests", Content::Text),
-                    (
-                        503,
-                        "The node is draining or not ready; use another",
-                        Content::Problem,
-                    ),
+                    response::problem(503, "The node is draining or not ready; use another"),
                 ])
             }),
             Route::get(
@@ -66,8 +61,8 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (200, "The findings", Content::json::<Examination>()),
-                    (500, "The check could not be completed", Content::Problem),
+                    response::json::<Examination>(200, "The findings"),
+                    response::problem(500, "The check could not be completed"),
                 ])
             }),
         ],

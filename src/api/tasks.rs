@@ -16,10 +16,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::definitions::NamedDefinition;
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
-use crate::endpoint::{Describe, Routes};
+use crate::definitions::{NamedDefinition, put_status};
+use crate::describe::{self, OperationSpec, response};
+use crate::endpoint::{Describe, Endpoint, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LIST_PAGE_MAX, TIMEOUT_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{rng, schema};
@@ -53,10 +53,9 @@ const TASK_WAIT_MS_MAX: u64 = 60_000;
 /// into one message.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
-const FENCED: describe::ResponseSpec = (
+const FENCED: describe::ResponseSpec = response::problem(
     409,
     "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence",
-    Content::Problem,
 );
 
 const RUNS_PARAMETERS: &[Parameter] = &[
@@ -74,7 +73,6 @@ const RUNS_PARAMETERS: &[Parameter] = &[
     ),
 ];
 
-#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
@@ -86,7 +84,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| describe::ok::<Tasks>("All tasks, sorted by name")),
             Route::get("/v1/tasks/{name}", Need::Observe, "Get a task", show)
-                .described(|| describe_route(&[(200, "The task", Content::json::<TaskView>())])),
+                .described(|| describe_route(&[response::json::<TaskView>(200, "The task")])),
             Route::put(
                 "/v1/tasks/{name}",
                 Need::Operate,
@@ -108,37 +106,15 @@ pub(crate) fn routes() -> Routes {
                 runs,
             )
             .described(|| {
-                describe_route(&[(
+                describe_route(&[response::json::<RunsView>(
                     200,
                     "A page of runs, newest first",
-                    Content::json::<RunsView>(),
                 )])
                 .with_parameters(RUNS_PARAMETERS)
             }),
-            Route::post(
-                "/v1/tasks/{name}/run",
-                Need::Operate,
-                "Run a task now",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
-            Route::post(
-                "/v1/tasks/{name}/pause",
-                Need::Operate,
-                "Pause a task; no new runs start",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
-            Route::post(
-                "/v1/tasks/{name}/resume",
-                Need::Operate,
-                "Resume a paused task",
-                apply_action,
-            )
-            .described(describe_action)
-            .without_body(),
+            action_endpoint("/v1/tasks/{name}/run", "Run a task now"),
+            action_endpoint("/v1/tasks/{name}/pause", "Pause a task; no new runs start"),
+            action_endpoint("/v1/tasks/{name}/resume", "Resume a paused task"),
             Route::post(
                 "/v1/tasks/{name}/take",
                 Need::Data,
@@ -157,7 +133,7 @@ pub(crate) fn routes() -> Routes {
                 describe_route_with_body::<TaskHeartbeat>(
                     json!({ "fence": 7 }),
                     &[
-                        (200, "The lease was renewed", Content::json::<LeaseView>()),
+                        response::json::<LeaseView>(200, "The lease was renewed"),
                         FENCED,
                     ],
                 )
@@ -172,7 +148,7 @@ pub(crate) fn routes() -> Routes {
                 let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
                 describe_route_with_body::<TaskReport>(
                     example,
-                    &[(204, "The result is recorded", Content::Nothing), FENCED],
+                    &[response::empty(204, "The result is recorded"), FENCED],
                 )
             }),
         ],
@@ -183,6 +159,12 @@ pub(crate) fn routes() -> Routes {
             "nightly",
         )],
     }
+}
+
+fn action_endpoint(path: &'static str, summary: &'static str) -> Endpoint {
+    Route::post(path, Need::Operate, summary, apply_action)
+        .described(describe_action)
+        .without_body()
 }
 
 pub(crate) fn program_routes() -> Routes {
@@ -322,12 +304,7 @@ pub async fn define(
         })
         .await?;
 
-    let status = if is_new {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
-    Ok((status, Json(node.tasks.view(name, true).await?)))
+    Ok((put_status(is_new), Json(node.tasks.view(name, true).await?)))
 }
 
 pub async fn remove(
@@ -420,10 +397,8 @@ pub async fn lease_attempt(
 pub async fn renew_lease(
     State(node): State<Node>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(TaskHeartbeat { fence }): JsonBody<TaskHeartbeat>,
 ) -> Result<Json<LeaseView>, Problem> {
-    let TaskHeartbeat { fence } = body::document(&node, &headers, body).await?;
     Ok(lease_response(
         node.tasks.beat(&name_in_path(&uri)?, fence).await?,
     ))
@@ -432,28 +407,18 @@ pub async fn renew_lease(
 pub async fn report_result(
     State(node): State<Node>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(report): JsonBody<TaskReport>,
 ) -> Result<StatusCode, Problem> {
-    let TaskReport {
-        fence,
-        outcome,
-        note,
-    } = body::document(&node, &headers, body).await?;
-
     let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown]
         .into_iter()
-        .find(|known| known.name() == outcome);
+        .find(|known| known.name() == report.outcome);
     let outcome =
         outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
 
+    let name = name_in_path(&uri)?;
+    let note = report.note.unwrap_or_default();
     node.tasks
-        .end_try(
-            &name_in_path(&uri)?,
-            fence,
-            outcome,
-            &note.unwrap_or_default(),
-        )
+        .end_try(&name, report.fence, outcome, &note)
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -468,14 +433,13 @@ pub async fn programs(State(node): State<Node>) -> Result<Json<Programs>, Proble
 pub async fn program_heartbeat(
     State(node): State<Node>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(request): JsonBody<ProgramHeartbeat>,
 ) -> Result<Json<ProgramLease>, Problem> {
     let ProgramHeartbeat {
         life: session_text,
         patience: timeout,
         url,
-    } = body::document(&node, &headers, body).await?;
+    } = request;
     let name = name_in_path(&uri)?;
     let is_new = session_text.is_none();
     let timeout_ms = timeout
@@ -520,13 +484,9 @@ pub async fn program_heartbeat(
 /// Describes a task route, adding the common 400, 404 and 422 responses.
 fn describe_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
     let errors = [
-        (400, "The request is malformed", Content::Problem),
-        (404, "There is no such task", Content::Problem),
-        (
-            422,
-            "A field or parameter is unknown or out of range",
-            Content::Problem,
-        ),
+        response::problem(400, "The request is malformed"),
+        response::problem(404, "There is no such task"),
+        response::problem(422, "A field or parameter is unknown or out of range"),
     ];
     describe::from_responses(&errors).with_responses(responses)
 }
@@ -537,8 +497,8 @@ fn describe_change(responses: &[describe::ResponseSpec]) -> OperationSpec {
 
 fn describe_action() -> OperationSpec {
     describe_change(&[
-        (200, "The task", Content::json::<TaskView>()),
-        (409, "The task cannot start a run now", Content::Problem),
+        response::json::<TaskView>(200, "The task"),
+        response::problem(409, "The task cannot start a run now"),
     ])
 }
 
@@ -566,32 +526,25 @@ const TAKE_PARAMETERS: &[Parameter] = &[
 
 fn describe_take() -> OperationSpec {
     let responses = [
-        (
-            200,
-            "The caller holds the attempt's lease",
-            Content::json::<LeaseView>(),
-        ),
-        (204, "No attempt is due; poll again", Content::Nothing),
-        (
+        response::json::<LeaseView>(200, "The caller holds the attempt's lease"),
+        response::empty(204, "No attempt is due; poll again"),
+        response::problem(
             409,
             "The task is not for workers, or another process has the program's name",
-            Content::Problem,
         ),
     ];
     describe_change(&responses).with_parameters(TAKE_PARAMETERS)
 }
 
 fn describe_program_heartbeat() -> OperationSpec {
-    let renewed = (
+    let renewed = response::json::<ProgramLease>(
         200,
         "The session (`life`), and each attempt's fence by task",
-        Content::json::<ProgramLease>(),
     );
-    let conflict = (
+    let conflict = response::problem(
         409,
         "`name_taken`: another process has this name; `life_over`: the session's register ids went to \
          other programs, so forget them and start a new session",
-        Content::Problem,
     );
     describe_route_with_body::<ProgramHeartbeat>(json!({ "patience": "10s" }), &[renewed, conflict])
 }

@@ -7,9 +7,10 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use crate::{headers, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -60,10 +61,9 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let query = parameter::parse(&parts.uri, APPEND_PARAMETERS)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes"),
-        ));
+        return Err(bad_parameter(format!(
+            "`prefix` has at most {PREFIX_BYTES_MAX} bytes"
+        )));
     }
 
     let options = kv::parse_write_options(&query, &parts.headers, parts.extensions.get())?;
@@ -117,11 +117,7 @@ const APPEND_PARAMETERS: &[Parameter] = &[
 ];
 
 fn describe_append() -> OperationSpec {
-    let stored = (
-        201,
-        "The value is stored on disk under `key`",
-        Content::json::<AppendResponse>(),
-    );
+    let stored = response::json::<AppendResponse>(201, "The value is stored on disk under `key`");
     kv::describe_write_responses()
         .without_statuses(&[200, 412, 414, 428])
         .with_responses(&[stored])

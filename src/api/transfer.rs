@@ -8,10 +8,10 @@ use axum::{Extension, Json};
 use futures_util::stream;
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::bad_parameter;
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -53,12 +53,7 @@ pub(crate) fn routes() -> Routes {
             .touching(Touches::Keys)
             .described(describe_export),
         ],
-        in_path: vec![parameter::path(
-            "name",
-            "The bucket",
-            ParameterType::BUCKET_NAME,
-            "airports",
-        )],
+        in_path: vec![parameter::BUCKET_NAME_IN_PATH],
     }
 }
 
@@ -78,10 +73,7 @@ pub async fn import(
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
         Some(_) => {
-            return Err(Problem::bad_request(
-                "bad_parameter",
-                "existing is replace or keep",
-            ));
+            return Err(bad_parameter("existing is replace or keep"));
         }
     };
 
@@ -140,10 +132,7 @@ fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Pr
     match (query.text("format")?, content_type.media_type.as_str()) {
         (Some("csv" | "xlsx"), _) | (None, CSV | XLSX) => Ok(Format::Csv),
         (Some("ndjson"), _) | (None, NDJSON) => Ok(Format::Ndjson),
-        (Some(_), _) => Err(Problem::bad_request(
-            "bad_parameter",
-            "format is csv, xlsx or ndjson",
-        )),
+        (Some(_), _) => Err(bad_parameter("format is csv, xlsx or ndjson")),
         (None, _) => {
             let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
             Err(Problem::bad_request("format_needed", detail))
@@ -156,10 +145,7 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
         None => Ok(None),
         Some("csv") => Ok(Some(Format::Csv)),
         Some("ndjson") => Ok(Some(Format::Ndjson)),
-        Some(_) => Err(Problem::bad_request(
-            "bad_parameter",
-            "format is csv or ndjson",
-        )),
+        Some(_) => Err(bad_parameter("format is csv or ndjson")),
     }
 }
 
@@ -172,10 +158,9 @@ pub fn parse_encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
 
     let Some(encoding) = Encoding::from_name(name) else {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";
-        return Err(Problem::bad_request(
-            "bad_parameter",
-            format!("`{name}` is no encoding {examples}; nothing was changed"),
-        ));
+        return Err(bad_parameter(format!(
+            "`{name}` is no encoding {examples}; nothing was changed"
+        )));
     };
     Ok(Some(encoding))
 }
@@ -188,8 +173,7 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
             &[byte] if (byte.is_ascii_punctuation() && byte != b'"') || byte == b'\t' => {
                 Ok(Some(byte))
             }
-            _ => Err(Problem::bad_request(
-                "bad_parameter",
+            _ => Err(bad_parameter(
                 "separator is one character such as `;`, or `tab`",
             )),
         },
@@ -197,12 +181,7 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
 }
 
 fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
-    let not_a_number = |_| {
-        Problem::bad_request(
-            "bad_parameter",
-            "skip_lines is the number of lines above the header",
-        )
-    };
+    let not_a_number = |_| bad_parameter("skip_lines is the number of lines above the header");
     query
         .text("skip_lines")?
         .map(|text| text.parse().map_err(not_a_number))
@@ -238,7 +217,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     let for_spreadsheet = match query.text("for")? {
         None => false,
         Some("spreadsheet") => true,
-        Some(_) => return Err(Problem::bad_request("bad_parameter", "for is spreadsheet")),
+        Some(_) => return Err(bad_parameter("for is spreadsheet")),
     };
 
     let separator = parse_separator(&query)?.unwrap_or(b',');
@@ -333,16 +312,11 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
 
 fn describe_import() -> OperationSpec {
     let responses = [
-        (200, "All rows are stored", Content::json::<ImportReport>()),
-        (
-            207,
-            "Some rows are stored, and some were rejected",
-            Content::json::<ImportReport>(),
-        ),
-        (
+        response::json::<ImportReport>(200, "All rows are stored"),
+        response::json::<ImportReport>(207, "Some rows are stored, and some were rejected"),
+        response::problem(
             415,
             "The body is a multipart form instead of the file itself",
-            Content::Problem,
         ),
     ];
     describe::resource_mutation()
@@ -392,13 +366,9 @@ fn describe_export() -> OperationSpec {
             "All rows in key order; a response without its final chunk is incomplete",
             Content::Rows,
         ),
-        (404, "There is no such bucket", Content::Problem),
-        (409, "The bucket holds files", Content::Problem),
-        (
-            422,
-            "A value cannot be written as a CSV row",
-            Content::Problem,
-        ),
+        response::problem(404, "There is no such bucket"),
+        response::problem(409, "The bucket holds files"),
+        response::problem(422, "A value cannot be written as a CSV row"),
     ];
     describe::from_responses(&responses).with_parameters(EXPORT_PARAMETERS)
 }

@@ -5,10 +5,10 @@ use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe;
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::not_found;
 use ringfort_admin::update::Order;
 use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
@@ -57,21 +57,15 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 describe::from_responses(&[
-                    (
-                        200,
-                        "The current update status",
-                        Content::json::<UpdateView>(),
-                    ),
-                    (404, "There is no such action", Content::Problem),
-                    (
+                    response::json::<UpdateView>(200, "The current update status"),
+                    response::problem(404, "There is no such action"),
+                    response::problem(
                         409,
                         "The action is not possible in the update's current state",
-                        Content::Problem,
                     ),
-                    (
+                    response::problem(
                         422,
                         "The vendor is unreachable, or its release was rejected",
-                        Content::Problem,
                     ),
                 ])
                 .with_parameters(ACTION_PARAMETERS)
@@ -133,8 +127,7 @@ pub async fn apply_action(
     }
 
     let detail = "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let action = Order::named(&name)
-        .ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
+    let action = Order::named(&name).ok_or_else(|| not_found("not_found", detail))?;
     Ok(Json(node.hub.order_update(&caller, action).await?))
 }
 
@@ -157,21 +150,15 @@ const UPLOAD_PARAMETERS: &[Parameter] = &[parameter::query(
 
 fn describe_upload() -> OperationSpec {
     let responses = [
-        (
+        response::json::<UpdateView>(
             202,
             "Accepted; the machines receive the release and restart one by one",
-            Content::json::<UpdateView>(),
         ),
-        (
+        response::problem(
             409,
             "The release is not an update for this cluster, or another update is running",
-            Content::Problem,
         ),
-        (
-            422,
-            "The body is not a release that this machine accepts",
-            Content::Problem,
-        ),
+        response::problem(422, "The body is not a release that this machine accepts"),
     ];
     describe::from_responses(&responses)
         .with_parameters(UPLOAD_PARAMETERS)

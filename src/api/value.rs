@@ -19,6 +19,7 @@ use ringfort_runtime::error::NodeError;
 
 use crate::headers::{CONTEXT, header_value};
 use crate::ranges;
+use crate::refusal::not_found;
 
 /// The original content type of a value that is served as a download.
 pub const ORIGINAL_CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
@@ -51,11 +52,7 @@ pub struct SiblingView {
 }
 
 pub(crate) fn no_such_key() -> Problem {
-    Problem::new(
-        StatusCode::NOT_FOUND,
-        "no_such_key",
-        "this key has no value",
-    )
+    not_found("no_such_key", "this key has no value")
 }
 
 /// Serves the live sibling with this zero-based number.

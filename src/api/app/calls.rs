@@ -6,9 +6,10 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::served;
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
+use crate::refusal::not_found;
 use crate::value;
 use ringfort_apps::call::{CallError, DEVICE_BAN_DURATION};
 use ringfort_apps::content_coding::{self, CodingError};
@@ -65,34 +66,14 @@ pub(crate) fn routes() -> Routes {
 
 fn describe() -> OperationSpec {
     describe::from_responses(&[
-        (
-            200,
-            "The app's response, which may have any status",
-            Content::Stored,
-        ),
-        (404, "The cluster has no app with code", Content::Problem),
-        (408, "The body came too slowly", Content::Problem),
-        (
-            413,
-            "The body is larger than the manifest allows",
-            Content::Problem,
-        ),
-        (
-            415,
-            "The body is compressed, but not with gzip or deflate",
-            Content::Problem,
-        ),
-        (500, "The handler threw or broke a limit", Content::Problem),
-        (
-            504,
-            "Whether the handler has finished is unknown",
-            Content::Problem,
-        ),
-        (
-            507,
-            "The handler hit a full disk or change log",
-            Content::Problem,
-        ),
+        response::stored(200, "The app's response, which may have any status"),
+        response::problem(404, "The cluster has no app with code"),
+        response::problem(408, "The body came too slowly"),
+        response::problem(413, "The body is larger than the manifest allows"),
+        response::problem(415, "The body is compressed, but not with gzip or deflate"),
+        response::problem(500, "The handler threw or broke a limit"),
+        response::problem(504, "Whether the handler has finished is unknown"),
+        response::problem(507, "The handler hit a full disk or change log"),
     ])
 }
 
@@ -223,11 +204,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
 
     match error {
         CallError::Refused(error) => (*error).into(),
-        CallError::NoApp => Problem::new(
-            StatusCode::NOT_FOUND,
-            "no_app",
-            "this cluster has no app that answers requests",
-        ),
+        CallError::NoApp => not_found("no_app", "this cluster has no app that answers requests"),
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
         CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => {
             unavailable("the app has too many calls")

@@ -6,9 +6,8 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use ringfort_features::queues::nested::JobRun;
@@ -18,9 +17,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::describe::{self, Content, OperationSpec};
+use crate::describe::{self, OperationSpec, response};
 use crate::direct::call_without_router;
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::view::ObjectView;
@@ -49,7 +49,7 @@ pub(crate) fn routes() -> Routes {
                     json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
                 describe_turn()
                     .json_body::<MethodCall>(example)
-                    .with_responses(&[(413, "The call is larger than 128 KiB", Content::Problem)])
+                    .with_responses(&[response::problem(413, "The call is larger than 128 KiB")])
             }),
             Route::post(
                 "/v1/app/wake",
@@ -123,28 +123,22 @@ pub struct MethodResult {
 
 fn with_error_responses(operation: OperationSpec) -> OperationSpec {
     operation.with_responses(&[
-        (400, "The request or its id cannot be read", Content::Problem),
-        (404, "There is no such app, class, method or object", Content::Problem),
-        (
+        response::problem(400, "The request or its id cannot be read"),
+        response::problem(404, "There is no such app, class, method or object"),
+        response::problem(
             409,
             "The stored value is not an object or has a later format, or `once` was used with another argument",
-            Content::Problem,
         ),
-        (414, "The id is longer than 1,024 bytes", Content::Problem),
+        response::problem(414, "The id is longer than 1,024 bytes"),
     ])
 }
 
 fn describe_turn() -> OperationSpec {
     with_error_responses(describe::mutation()).with_responses(&[
-        (
-            200,
-            "State, timer and puts are committed",
-            Content::json::<MethodResult>(),
-        ),
-        (
+        response::json::<MethodResult>(200, "State, timer and puts are committed"),
+        response::problem(
             500,
             "The method threw or broke a limit; nothing was changed",
-            Content::Problem,
         ),
     ])
 }
@@ -179,10 +173,8 @@ async fn call(
 async fn wake(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(name): JsonBody<ObjectName>,
 ) -> Result<Response, Problem> {
-    let name = body::document(&node, &headers, body).await?;
     Ok(run_object_turn(node, caller, name, Trigger::Wake, None).await)
 }
 

@@ -2,16 +2,15 @@
 //! `GET /v1/app` lists only the names.
 
 use axum::Extension;
-use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use serde_json::json;
 
-use crate::describe::{self, Content};
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
+use crate::json_body::JsonBody;
 use crate::parameter::{self, ParameterType};
 use ringfort_apps::secrets::{self, SetSecretRequest};
-use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -28,11 +27,10 @@ pub(crate) fn routes() -> Routes {
             Route::put(PATH, Need::Admin, "Set a secret of the app", set).described(|| {
                 describe::resource_mutation()
                     .with_responses(&[
-                        (204, "Set", Content::Nothing),
-                        (
+                        response::empty(204, "Set"),
+                        response::problem(
                             409,
                             "The app has 32 secrets, or an update is unfinished",
-                            Content::Problem,
                         ),
                     ])
                     .json_body::<SetSecretRequest>(json!({ "value": "the key of the webhook" }))
@@ -53,10 +51,8 @@ async fn set(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    headers: HeaderMap,
-    body: Body,
+    JsonBody(SetSecretRequest { value }): JsonBody<SetSecretRequest>,
 ) -> Result<StatusCode, Problem> {
-    let SetSecretRequest { value } = body::document(&node, &headers, body).await?;
     let name = NAME_PARAM.extract(&uri)?;
     secrets::set(&node.control, &caller, &name, Some(value)).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -12,9 +12,10 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 
 use super::{EXAMPLE_ETAG, describe_file, parse_if_match};
-use crate::describe::{Content, OperationSpec};
+use crate::describe::{OperationSpec, response};
 use crate::headers::header_value;
 use crate::parameter::{self, Parameter, ParameterType};
+use crate::refusal::not_found;
 use crate::{ranges, value};
 use ringfort_base::codec::{self, Blob};
 use ringfort_features::files::{self, FileRef};
@@ -148,12 +149,9 @@ impl FileRequest {
     /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
     async fn respond(&self, version: Option<Version>) -> Result<Response, Problem> {
         let Some(version) = version else {
-            return Ok(Problem::new(
-                StatusCode::NOT_FOUND,
-                "no_such_key",
-                "the bucket has no file with this key",
-            )
-            .into_response());
+            return Ok(
+                not_found("no_such_key", "the bucket has no file with this key").into_response(),
+            );
         };
 
         parse_if_match(&self.headers)
@@ -240,21 +238,12 @@ const PARAMETERS: &[Parameter] = &[
 
 pub(super) fn describe() -> OperationSpec {
     ranges::describe(describe_file().with_parameters(PARAMETERS)).with_responses(&[
-        (
+        response::stored(
             200,
             "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers",
-            Content::Stored,
         ),
-        (
-            304,
-            "The file is still the one with this ETag",
-            Content::Nothing,
-        ),
-        (404, "There is no such bucket or file", Content::Problem),
-        (
-            409,
-            "With `wait`: too many buckets are watched",
-            Content::Problem,
-        ),
+        response::empty(304, "The file is still the one with this ETag"),
+        response::problem(404, "There is no such bucket or file"),
+        response::problem(409, "With `wait`: too many buckets are watched"),
     ])
 }

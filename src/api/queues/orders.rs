@@ -9,9 +9,8 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use super::{GROUP, PATH_PARAMETERS, describe_queue_change, queue_name, with_error_responses};
-use crate::describe::{self, Content};
+use crate::describe::{self, response};
 use crate::endpoint::{Describe, Endpoint, Routes};
-use crate::kv;
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::queues::check_access;
 use ringfort_features::queues::nested::JobRun;
@@ -35,11 +34,7 @@ fn command_endpoint<T>(
     Route::post(path, Need::Data, summary, handler)
         .touching(Touches::Each)
         .described(|| {
-            let changed = (
-                200,
-                "How many jobs were changed",
-                Content::json::<JobsChanged>(),
-            );
+            let changed = response::json::<JobsChanged>(200, "How many jobs were changed");
             describe_queue_change()
                 .json_body::<JobSelection>(json!({ "group": "door-7" }))
                 .with_responses(&[changed])
@@ -173,7 +168,7 @@ async fn list_jobs(
 async fn list_waiting_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
-    let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
+    let limit = parameter::limit(&query, PAGE_GROUPS_MAX)?;
     let after = query.text("after")?;
 
     let page = node.queues.list_waiting_jobs(&queue, after, limit).await?;
@@ -184,7 +179,7 @@ async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
     let queue = node.queues.by_name(&queue_name(&uri)?).await?;
     let after = query.text("after")?;
-    let limit = kv::parse_limit(&query, PAGE_GROUPS_MAX)?;
+    let limit = parameter::limit(&query, PAGE_GROUPS_MAX)?;
 
     let page = node.queues.list_dead_jobs(&queue, after, limit).await?;
     Ok(Json(page))

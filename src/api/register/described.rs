@@ -4,13 +4,13 @@
 use serde_json::json;
 
 use super::REFUSED_PAGE_MAX;
-use crate::describe::{Content, OperationSpec, ResponseSpec};
+use crate::describe::{OperationSpec, ResponseSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::register::{RefusedStates, RegisterIds, RegisterReceipt};
 use crate::{describe, kv};
 use ringfort_features::register::IdView;
 
-const NO_CONTENT_RESPONSE: ResponseSpec = (204, "Done", Content::Nothing);
+const NO_CONTENT_RESPONSE: ResponseSpec = response::empty(204, "Done");
 
 const FENCE: Parameter = parameter::header(
     "Ringfort-Fence",
@@ -27,27 +27,14 @@ const fn if_match(description: &'static str) -> Parameter {
 /// Describes a route, adding the error responses that all register routes have.
 fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let errors = [
-        (
-            400,
-            "The id, a parameter or a header is malformed",
-            Content::Problem,
-        ),
-        (
-            404,
-            "There is no such register, or no such state",
-            Content::Problem,
-        ),
-        (414, "The id is longer than 1 KiB", Content::Problem),
-        (
+        response::problem(400, "The id, a parameter or a header is malformed"),
+        response::problem(404, "There is no such register, or no such state"),
+        response::problem(414, "The id is longer than 1 KiB"),
+        response::problem(
             422,
             "The bucket is not a register, or a parameter is out of range",
-            Content::Problem,
         ),
-        (
-            500,
-            "The stored data for this id is corrupt",
-            Content::Problem,
-        ),
+        response::problem(500, "The stored data for this id is corrupt"),
     ];
     describe::from_responses(&errors)
         .with_responses(responses)
@@ -57,16 +44,8 @@ fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Opera
 /// Describes a route like [`read_operation`], adding the error responses of a write.
 fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let failures = [
-        (
-            504,
-            "Whether the request took effect is unknown; retry it",
-            Content::Problem,
-        ),
-        (
-            507,
-            "The disk is full; nothing was changed",
-            Content::Problem,
-        ),
+        response::problem(504, "Whether the request took effect is unknown; retry it"),
+        response::problem(507, "The disk is full; nothing was changed"),
     ];
     read_operation(parameters, &[&failures, responses].concat())
 }
@@ -74,10 +53,9 @@ fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> Oper
 pub(super) fn lookup() -> OperationSpec {
     read_operation(
         &[],
-        &[(
+        &[response::json::<IdView>(
             200,
             "The id's status; its fence is 0 if it was never taken",
-            Content::json::<IdView>(),
         )],
     )
 }
@@ -92,16 +70,14 @@ pub(super) const TAKE_PARAMETERS: &[Parameter] = &[parameter::query(
 
 pub(super) fn take_id() -> OperationSpec {
     let responses = [
-        (
+        response::stored(
             200,
             "The state, empty if there is none, with the headers `Ringfort-Fence` and `ETag`. Needs a read scope too",
-            Content::Stored,
         ),
-        (
+        response::problem(
             409,
             "`held`, with `holder`, `since`, `silent_ms` and the header `Ringfort-Holder`; or `life_over`: the \
              program's session has ended, so forget all ids and start a new session",
-            Content::Problem,
         ),
     ];
     write_operation(TAKE_PARAMETERS, &responses)
@@ -109,28 +85,21 @@ pub(super) fn take_id() -> OperationSpec {
 
 pub(super) fn save() -> OperationSpec {
     let responses = [
-        (
+        response::json::<RegisterReceipt>(
             200,
             "The state is on disk; send the `ETag` with the next save",
-            Content::json::<RegisterReceipt>(),
         ),
-        (408, "Reading the request body timed out", Content::Problem),
-        (
+        response::BODY_TIMEOUT,
+        response::problem(
             409,
             "`fenced`: the fence is stale. `fence` is the current one, and `kept` names the refused state",
-            Content::Problem,
         ),
-        (
+        response::problem(
             412,
             "Another save with this fence came first; `etag` and the header `ETag` have the current ETag",
-            Content::Problem,
         ),
-        (413, "The state is larger than 1 MiB", Content::Problem),
-        (
-            428,
-            "`Ringfort-Fence` or `If-Match` is missing",
-            Content::Problem,
-        ),
+        response::problem(413, "The state is larger than 1 MiB"),
+        response::problem(428, "`Ringfort-Fence` or `If-Match` is missing"),
     ];
     let if_match_header =
         if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
@@ -150,12 +119,11 @@ pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
 pub(super) fn release() -> OperationSpec {
     let responses = [
         NO_CONTENT_RESPONSE,
-        (
+        response::problem(
             409,
             "`fenced`: the fence is stale, and `fence` is the current one",
-            Content::Problem,
         ),
-        (428, "`Ringfort-Fence` is missing", Content::Problem),
+        response::problem(428, "`Ringfort-Fence` is missing"),
     ];
     write_operation(RELEASE_PARAMETERS, &responses)
 }
@@ -163,10 +131,9 @@ pub(super) fn release() -> OperationSpec {
 pub(super) fn read_state() -> OperationSpec {
     read_operation(
         &[],
-        &[(
+        &[response::stored(
             200,
             "The state, with the headers `Ringfort-Fence` and `ETag`",
-            Content::Stored,
         )],
     )
 }
@@ -187,10 +154,9 @@ pub(super) const LIST_PARAMETERS: &[Parameter] = &[
 pub(super) fn list() -> OperationSpec {
     read_operation(
         LIST_PARAMETERS,
-        &[(
+        &[response::json::<RegisterIds>(
             200,
             "A page in byte order; it may be short or empty and still have a `next`",
-            Content::json::<RegisterIds>(),
         )],
     )
 }
@@ -213,10 +179,9 @@ pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
 pub(super) fn list_refused_states() -> OperationSpec {
     read_operation(
         REFUSED_PARAMETERS,
-        &[(
+        &[response::json::<RefusedStates>(
             200,
             "A page of refused states; those of one id are sorted by ascending fence",
-            Content::json::<RefusedStates>(),
         )],
     )
 }
@@ -224,10 +189,9 @@ pub(super) fn list_refused_states() -> OperationSpec {
 pub(super) fn refused_state() -> OperationSpec {
     read_operation(
         &[],
-        &[(
+        &[response::stored(
             200,
             "The state as it was sent, with its `Ringfort-Fence`",
-            Content::Stored,
         )],
     )
 }
@@ -253,7 +217,7 @@ pub(super) fn restore() -> OperationSpec {
         RESTORE_PARAMETERS,
         &[
             NO_CONTENT_RESPONSE,
-            (412, "The id has changed", Content::Problem),
+            response::problem(412, "The id has changed"),
         ],
     )
 }

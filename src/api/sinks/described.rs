@@ -5,8 +5,7 @@ use schemars::JsonSchema;
 use serde_json::{Value, json};
 
 use super::{BATCH_EVENTS_MAX, IDS_PAGE_MAX, PARKED_PAGE_MAX};
-use crate::describe;
-use crate::describe::{Content, OperationSpec, ResponseSpec};
+use crate::describe::{self, OperationSpec, ResponseSpec, response};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::sinks::{
     ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, SinkBalance, SinkConfirmation,
@@ -15,30 +14,20 @@ use crate::sinks::{
 use ringfort_features::sinks::view::{Affected, BatchView, IdsView, SinkView};
 use ringfort_proto::change_log::sink::Document;
 
-const SINK_RESPONSE: ResponseSpec = (200, "The sink", Content::json::<SinkView>());
-const AFFECTED_RESPONSE: ResponseSpec = (
-    200,
-    "The number of affected events",
-    Content::json::<Affected>(),
-);
-const OUTCOME_UNKNOWN: ResponseSpec = (
-    504,
-    "Whether the request took effect is unknown; retry it",
-    Content::Problem,
-);
-const DISK_FULL: ResponseSpec = (507, "The disk is full", Content::Problem);
+const SINK_RESPONSE: ResponseSpec = response::json::<SinkView>(200, "The sink");
+const AFFECTED_RESPONSE: ResponseSpec =
+    response::json::<Affected>(200, "The number of affected events");
+const OUTCOME_UNKNOWN: ResponseSpec =
+    response::problem(504, "Whether the request took effect is unknown; retry it");
+const DISK_FULL: ResponseSpec = response::problem(507, "The disk is full");
 const EXAMPLE_EVENT_ID: &str = "2026-12-01T14.1.11.1.3f9c.0.4b4";
 
 /// Describes a sink route, adding the common 400, 404 and 422 responses.
 fn describe_route(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let errors = [
-        (400, "The request is malformed", Content::Problem),
-        (404, "There is no such sink", Content::Problem),
-        (
-            422,
-            "The name, a parameter or a field is out of range",
-            Content::Problem,
-        ),
+        response::problem(400, "The request is malformed"),
+        response::problem(404, "There is no such sink"),
+        response::problem(422, "The name, a parameter or a field is out of range"),
     ];
     describe::from_responses(&errors)
         .with_responses(responses)
@@ -49,7 +38,7 @@ fn describe_route_with_body<T: JsonSchema>(
     example: Value,
     responses: &[ResponseSpec],
 ) -> OperationSpec {
-    let too_large = (413, "The document is larger than 2 MiB", Content::Problem);
+    let too_large = response::problem(413, "The document is larger than 2 MiB");
     describe_route(&[], responses)
         .with_responses(&[too_large, OUTCOME_UNKNOWN, DISK_FULL])
         .json_body::<T>(example)
@@ -84,10 +73,9 @@ pub(super) const REMOVE_PARAMETERS: &[Parameter] = &[parameter::query(
 )];
 
 pub(super) fn remove() -> OperationSpec {
-    let waiting = (409, "Changes are waiting or parked", Content::Problem);
     let responses = [
-        (204, "Removed", Content::Nothing),
-        waiting,
+        response::empty(204, "Removed"),
+        response::problem(409, "Changes are waiting or parked"),
         OUTCOME_UNKNOWN,
         DISK_FULL,
     ];
@@ -118,28 +106,23 @@ pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
 ];
 
 pub(super) fn next_batch() -> OperationSpec {
-    let batch = (
+    let batch = response::json::<BatchView>(
         200,
         "A batch of CloudEvents; `batch` is null if there are none",
-        Content::json::<BatchView>(),
     );
     describe_route(
         NEXT_PARAMETERS,
-        &[
-            batch,
-            (409, "The sink is not a pull sink", Content::Problem),
-        ],
+        &[batch, response::problem(409, "The sink is not a pull sink")],
     )
 }
 
 pub(super) fn acknowledge_batch() -> OperationSpec {
-    let batch_lost = (
+    let batch_lost = response::problem(
         409,
         "A machine is down or has restarted; its events will be redelivered",
-        Content::Problem,
     );
     let responses = [
-        (204, "The confirmation is on disk", Content::Nothing),
+        response::empty(204, "The confirmation is on disk"),
         batch_lost,
     ];
     describe_route_with_body::<SinkConfirmation>(
@@ -166,10 +149,9 @@ pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
 pub(super) fn balance() -> OperationSpec {
     describe_route(
         BALANCE_PARAMETERS,
-        &[(
+        &[response::json::<SinkBalance>(
             200,
             "The hours that have changes",
-            Content::json::<SinkBalance>(),
         )],
     )
 }
@@ -189,7 +171,7 @@ pub(super) const IDS_PARAMETERS: &[Parameter] = &[
 pub(super) fn list_delivered_ids() -> OperationSpec {
     describe_route(
         IDS_PARAMETERS,
-        &[(200, "A page of ids", Content::json::<IdsView>())],
+        &[response::json::<IdsView>(200, "A page of ids")],
     )
 }
 
@@ -211,10 +193,9 @@ pub(super) const PAGE_PARAMETERS: &[Parameter] = &[
 pub(super) fn list_parked() -> OperationSpec {
     describe_route(
         PAGE_PARAMETERS,
-        &[(
+        &[response::json::<ParkedEventsPage>(
             200,
             "A page of parked events",
-            Content::json::<ParkedEventsPage>(),
         )],
     )
 }
@@ -222,10 +203,9 @@ pub(super) fn list_parked() -> OperationSpec {
 pub(super) fn list_waiting() -> OperationSpec {
     describe_route(
         PAGE_PARAMETERS,
-        &[(
+        &[response::json::<WaitingEventsPage>(
             200,
             "A page of waiting events; their `why` is empty",
-            Content::json::<WaitingEventsPage>(),
         )],
     )
 }

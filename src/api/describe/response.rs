@@ -1,0 +1,25 @@
+//! Describes one response of a route, by the kind of its body.
+
+use schemars::JsonSchema;
+
+use super::{Content, ResponseSpec, schema};
+
+pub(crate) const BODY_TIMEOUT: ResponseSpec = problem(408, "Reading the request body timed out");
+pub(crate) const OUTCOME_UNKNOWN: ResponseSpec =
+    problem(504, "Whether the request took effect is unknown");
+
+pub(crate) const fn json<T: JsonSchema>(status: u16, description: &'static str) -> ResponseSpec {
+    (status, description, Content::Json(schema::<T>()))
+}
+
+pub(crate) const fn stored(status: u16, description: &'static str) -> ResponseSpec {
+    (status, description, Content::Stored)
+}
+
+pub(crate) const fn empty(status: u16, description: &'static str) -> ResponseSpec {
+    (status, description, Content::Nothing)
+}
+
+pub(crate) const fn problem(status: u16, description: &'static str) -> ResponseSpec {
+    (status, description, Content::Problem)
+}

@@ -1,0 +1,26 @@
+//! Reads the JSON body of a request, and the fields that several bodies share.
+
+use axum::extract::{FromRequest, Request};
+use serde::de::DeserializeOwned;
+
+use ringfort_http::problem::Problem;
+use ringfort_http::{body, query};
+use ringfort_node::Node;
+
+/// A body that is read with [`body::document`] before the handler runs. A handler that must refuse
+/// a bad path or query first calls that function itself.
+pub struct JsonBody<T>(pub T);
+
+impl<T: DeserializeOwned + Send> FromRequest<Node> for JsonBody<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, node: &Node) -> Result<Self, Problem> {
+        let (parts, body) = request.into_parts();
+        body::document(node, &parts.headers, body).await.map(Self)
+    }
+}
+
+/// Parses an optional field with [`query::ttl_ms`].
+pub(crate) fn ttl_ms(field: &'static str, text: Option<&str>) -> Result<Option<u64>, Problem> {
+    text.map(|text| query::ttl_ms(field, text)).transpose()
+}

@@ -1,0 +1,19 @@
+//! Builds the problems that many handlers respond with.
+
+use std::borrow::Cow;
+
+use axum::http::StatusCode;
+
+use ringfort_http::problem::Problem;
+
+pub(crate) fn bad_parameter(detail: impl Into<Cow<'static, str>>) -> Problem {
+    Problem::bad_request("bad_parameter", detail)
+}
+
+pub(crate) fn out_of_range(detail: impl Into<Cow<'static, str>>) -> Problem {
+    Problem::unprocessable("out_of_range", detail)
+}
+
+pub(crate) fn not_found(code: &'static str, detail: impl Into<Cow<'static, str>>) -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, code, detail)
+}
