@@ -342,16 +342,9 @@ impl Updates {
     /// Creates an empty directory for an incoming release.
     async fn incoming(&self) -> Result<PathBuf, NodeError> {
         let incoming = slots::directory(self.disk.dir(), "incoming");
-        worker::block(RECEIVING, move || {
-            match fs::remove_dir_all(&incoming) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(io_error(error));
-                }
-                _ => {}
-            }
-            fs::create_dir(&incoming)
-                .map(|()| incoming)
-                .map_err(io_error)
+        worker::block_io(RECEIVING, move || match fs::remove_dir_all(&incoming) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => fs::create_dir(&incoming).map(|()| incoming),
         })
         .await
     }
@@ -359,8 +352,7 @@ impl Updates {
     async fn receive(&self, mut pieces: Pieces) -> Result<(), NodeError> {
         let incoming = self.incoming().await?;
         let path = incoming.join("upload");
-        let mut file =
-            worker::block(RECEIVING, move || File::create(path).map_err(io_error)).await?;
+        let mut file = worker::block_io(RECEIVING, move || File::create(path)).await?;
 
         let mut bytes = 0;
         while let Some(piece) = pieces.recv().await {
@@ -373,10 +365,8 @@ impl Updates {
                 )));
             }
 
-            file = worker::block(RECEIVING, move || {
-                file.write_all(&piece).map(|()| file).map_err(io_error)
-            })
-            .await?;
+            file =
+                worker::block_io(RECEIVING, move || file.write_all(&piece).map(|()| file)).await?;
         }
         Ok(())
     }
@@ -385,12 +375,9 @@ impl Updates {
     /// refused.
     async fn verify_received(&self, expected: Option<String>) -> Result<Preview, NodeError> {
         let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
-        let strip = move || {
-            archive::strip_outer_gzip(&upload)
-                .and_then(|()| describe_file(&upload))
-                .map_err(io_error)
-        };
-        let file = worker::block(RECEIVING, strip).await?;
+        let strip =
+            move || archive::strip_outer_gzip(&upload).and_then(|()| describe_file(&upload));
+        let file = worker::block_io(RECEIVING, strip).await?;
 
         let unpacked = self.unpack(expected, Some(file)).await?;
         let release =

@@ -165,14 +165,8 @@ impl Claim {
             |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(is_taken) {
             let undo = record.retaining(|name| claim.leftovers.contains(name));
-            backups
-                .control
-                .submit_with_record(
-                    caller,
-                    AuditAction::Internal,
-                    "gives up a restore".to_owned(),
-                    undo,
-                )
+            claim
+                .submit_step("gives up a restore".to_owned(), undo)
                 .await?;
             return Err(refusal_error(Obstacle::Taken(name.clone())));
         }
@@ -244,15 +238,11 @@ impl Claim {
         &self,
         heads: Vec<BucketHeader>,
     ) -> Result<Vec<Bucket>, NodeError> {
-        let Self {
-            backups, caller, ..
-        } = self;
+        let backups = &self.backups;
         for name in &self.leftovers {
             self.check_current(Some(name)).await?;
             if backups.control.local_bucket(name).is_ok() {
-                backups
-                    .control
-                    .submit(caller, Command::RemoveBucket { name: name.clone() })
+                self.submit(Command::RemoveBucket { name: name.clone() })
                     .await?;
             }
         }
@@ -275,10 +265,7 @@ impl Claim {
                 partition_by: Some(partition_by),
                 ..BucketOptions::default()
             };
-            backups
-                .control
-                .submit(caller, options.command(&name, definition))
-                .await?;
+            self.submit(options.command(&name, definition)).await?;
 
             for (index_name, index) in indexes {
                 let create = SchemaCommand::PutIndex {
@@ -286,35 +273,17 @@ impl Claim {
                     name: index_name,
                     index,
                 };
-                backups
-                    .control
-                    .submit(caller, Command::Schema(create))
-                    .await?;
+                self.submit(Command::Schema(create)).await?;
             }
             if let Some(saved) = fence_floor {
                 let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
-                backups
-                    .control
-                    .submit(
-                        caller,
-                        Command::RaiseFences {
-                            register: name.clone(),
-                            floor,
-                        },
-                    )
+                let register = name.clone();
+                self.submit(Command::RaiseFences { register, floor })
                     .await?;
             }
             if !columns.is_empty() {
-                backups
-                    .control
-                    .submit(
-                        caller,
-                        Command::SetColumns {
-                            bucket: name.clone(),
-                            columns,
-                        },
-                    )
-                    .await?;
+                let bucket = name.clone();
+                self.submit(Command::SetColumns { bucket, columns }).await?;
             }
             buckets.push(backups.control.find_bucket(&name).await?);
         }
@@ -327,10 +296,7 @@ impl Claim {
         backup_time: &str,
         filled: &BTreeMap<String, Bucket>,
     ) -> Result<(), NodeError> {
-        self.check_current(None).await?;
-        filled
-            .values()
-            .try_for_each(|bucket| self.check_writable(bucket))?;
+        self.check_may_open(filled).await?;
 
         let old = self.record()?;
         let mut new = Unfinished {
@@ -348,49 +314,24 @@ impl Claim {
             filled.len(),
             old.closed.len()
         );
-        self.backups
-            .control
-            .submit_with_record(
-                &self.caller,
-                AuditAction::Internal,
-                audit_text,
-                new.replacing(&old),
-            )
-            .await
-            .map(drop)
+        self.submit_step(audit_text, new.replacing(&old)).await
     }
 
     /// Opens the last buckets, and ends the restore.
     pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
-        self.check_current(None).await?;
-        filled
-            .values()
-            .try_for_each(|bucket| self.check_writable(bucket))?;
+        self.check_may_open(filled).await?;
         let Some(name) = self.marker.clone() else {
             return Ok(());
         };
 
         if self.replaced.is_some() {
             let replace = RestoreCommand::ReplaceBucket(Box::new(self.record()?));
-            return self
-                .backups
-                .control
-                .submit(&self.caller, Command::Restore(replace))
-                .await
-                .map(drop);
+            return self.submit(Command::Restore(replace)).await;
         }
 
         let audit_text = "finishes the restore".to_owned();
-        self.backups
-            .control
-            .submit_with_record(
-                &self.caller,
-                AuditAction::Internal,
-                audit_text,
-                Command::RemoveBucket { name },
-            )
+        self.submit_step(audit_text, Command::RemoveBucket { name })
             .await
-            .map(drop)
     }
 
     /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns
@@ -408,6 +349,27 @@ impl Claim {
                 .await
         };
         give_up.await.is_ok()
+    }
+
+    async fn submit(&self, command: Command) -> Result<(), NodeError> {
+        let control = &self.backups.control;
+        control.submit(&self.caller, command).await.map(drop)
+    }
+
+    /// Commits a command that the audit lists as an internal step of the restore.
+    async fn submit_step(&self, audit_text: String, command: Command) -> Result<(), NodeError> {
+        let control = &self.backups.control;
+        control
+            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, command)
+            .await
+            .map(drop)
+    }
+
+    async fn check_may_open(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+        self.check_current(None).await?;
+        filled
+            .values()
+            .try_for_each(|bucket| self.check_writable(bucket))
     }
 
     /// The record of this restore in the control state. Fails unless this is still the latest
@@ -436,25 +398,16 @@ impl Claim {
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
     async fn check_current(&self, bucket: Option<&String>) -> Result<(), NodeError> {
         self.backups.control.recheck_access(&self.caller)?;
-        let Some(marker) = &self.marker else {
+        if !self.is_exclusive() {
             return Ok(());
-        };
+        }
 
         self.backups.control.group.catch_up().await?;
-        let is_current = self
-            .backups
-            .control
-            .state()
-            .unfinished_restore(marker)
-            .is_some_and(|record| {
-                record.attempt == Some(self.attempt)
-                    && bucket.is_none_or(|name| record.closed.contains(name))
-            });
-        if is_current {
-            Ok(())
-        } else {
-            Err(superseded())
+        let record = self.record()?;
+        if bucket.is_some_and(|name| !record.closed.contains(name)) {
+            return Err(superseded());
         }
+        Ok(())
     }
 }
 

@@ -194,10 +194,7 @@ impl Backups {
             return Ok(writer);
         };
         let package = self.packages.read(current.package).await?;
-        worker::block(ACTIVITY, move || {
-            app::save(writer, &package).map_err(backup_io_error)
-        })
-        .await
+        worker::block_io(ACTIVITY, move || app::save(writer, &package)).await
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is
@@ -413,24 +410,29 @@ impl Output<'_> {
         write_chunk: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
-        writer = worker::block(ACTIVITY, move || {
-            write_chunk(&mut writer)
-                .map(|()| writer)
-                .map_err(backup_io_error)
-        })
-        .await?;
+        writer =
+            worker::block_io(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer)).await?;
         self.has_values.get_or_init(|| ());
         self.job
             .advance((writer.line_count() - lines_before) * self.row_weight);
 
-        let compressed = writer.take_compressed();
         let took = began.elapsed();
-        if !compressed.is_empty() && self.to.send(Ok(compressed.into())).await.is_err() {
-            return Err(NodeError::Unknown);
-        }
+        send_compressed(&mut writer, self.to).await?;
         self.pace.pause_if_busy(took).await;
         Ok(writer)
     }
+}
+
+/// Sends the compressed bytes that are ready. Fails if the reader has gone.
+async fn send_compressed(
+    writer: &mut Writer,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<(), NodeError> {
+    let ready = writer.take_compressed();
+    if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+        return Err(NodeError::Unknown);
+    }
+    Ok(())
 }
 
 /// Writes a bucket, followed by its refused rows and its archives if it has any. Of a bucket that
@@ -523,14 +525,10 @@ async fn save_undelivered(
                     .into_iter()
                     .try_for_each(|change| writer.write_part(&Part::Undelivered(change)))
                     .map(|()| writer)
-                    .map_err(backup_io_error)
             };
-            writer = worker::block(ACTIVITY, write).await?;
+            writer = worker::block_io(ACTIVITY, write).await?;
 
-            let ready = writer.take_compressed();
-            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
-                return Err(NodeError::Unknown);
-            }
+            send_compressed(&mut writer, to).await?;
         }
     }
     Ok(writer)
@@ -562,10 +560,7 @@ async fn save_documents(
                     service.saved(name, version, documents.sealed_ms).await?,
                 ))
                 .map_err(backup_io_error)?;
-            let ready = writer.take_compressed();
-            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
-                return Err(NodeError::Unknown);
-            }
+            send_compressed(&mut writer, to).await?;
         }
     }
     Ok(writer)

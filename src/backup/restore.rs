@@ -207,13 +207,15 @@ impl Backups {
         options: RestoreOptions,
         body: Pieces,
     ) -> Result<Restore, NodeError> {
-        let job = self.jobs.start(
-            options.target().unwrap_or_default().to_owned(),
-            Step::Receiving,
-            0,
-        );
+        let job = self.start_receiving(&options, 0);
         self.begin_restore_with_job(job, caller, options, body)
             .await
+    }
+
+    /// Lists a restore as running. `bytes` is the size of its file, or 0 if that is unknown.
+    pub(super) fn start_receiving(&self, options: &RestoreOptions, bytes: u64) -> Arc<Job> {
+        let name = options.target().unwrap_or_default().to_owned();
+        self.jobs.start(name, Step::Receiving, bytes)
     }
 
     pub(super) async fn begin_restore_with_job(

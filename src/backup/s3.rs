@@ -28,7 +28,6 @@ use self::client::{Client, Upload, with_timeout};
 use self::error::S3Error;
 use self::objects::Object;
 use self::scheduler::Announcement;
-use super::progress::Step;
 use super::restore::listed::fetch_and_run;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
@@ -37,7 +36,7 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::kv::backup::{self, ENCRYPTED, Saved};
+use ringfort_proto::kv::backup::{self, ENCRYPTED, Saved, Schedule};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -182,26 +181,18 @@ impl S3Backups {
         }
     }
 
+    fn configured_schedule(&self) -> Option<Schedule<S3Folder>> {
+        let settings = self.backups.configuration.now();
+        settings.configured().s3_backups.clone()
+    }
+
     fn folder(&self) -> Option<S3Folder> {
-        self.backups
-            .configuration
-            .now()
-            .configured()
-            .s3_backups
-            .clone()
-            .map(|schedule| schedule.dir)
+        self.configured_schedule().map(|schedule| schedule.dir)
     }
 
     /// Lists the folder. `None` if S3 is not set up.
     pub async fn list(&self) -> Result<Option<S3Listing>, NodeError> {
-        let Some(schedule) = self
-            .backups
-            .configuration
-            .now()
-            .configured()
-            .s3_backups
-            .clone()
-        else {
+        let Some(schedule) = self.configured_schedule() else {
             return Ok(None);
         };
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
@@ -259,11 +250,7 @@ impl S3Backups {
                     &options,
                 )
                 .await?;
-            let job = self.backups.jobs.start(
-                options.target().unwrap_or_default().to_owned(),
-                Step::Receiving,
-                object.bytes,
-            );
+            let job = self.backups.start_receiving(&options, object.bytes);
 
             let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
             let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::ledger::Route;
-use crate::{Hub, automatic, ledger};
+use crate::ledger::{Route, is_used};
+use crate::{Hub, ledger};
 use ringfort_base::{release, time};
 use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
 use ringfort_diagnostics::verdict;
@@ -17,7 +17,7 @@ use ringfort_proto::hub::{
     BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId,
 };
 use ringfort_proto::privacy::private;
-use ringfort_proto::refusal::Reason;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::hub::HubError;
 use ringfort_runtime::settings::Settings;
@@ -71,10 +71,6 @@ pub struct Timers {
     daily_first_ms: u64,
 }
 
-fn is_used(settings: &Settings) -> bool {
-    settings.hub.sends_summaries() || settings.vendor.is_some()
-}
-
 impl Hub {
     /// The summary as a check-in would send it now.
     pub async fn summary(&self) -> Summary {
@@ -91,9 +87,9 @@ impl Hub {
         self.configuration.change_machine(|_| {});
         let settings = self.configuration.now();
         if !is_used(&settings) {
-            return Err(Reason::Conflict
-                .because("neither `hub_url` nor `update_url` is set")
-                .into());
+            return Err(NodeError::conflict(
+                "neither `hub_url` nor `update_url` is set",
+            ));
         }
 
         let mailed = self.mail_summary(&settings).await;
@@ -104,20 +100,13 @@ impl Hub {
     /// Fetches the current request and offers from the hub, or else from the list of releases. This
     /// installs nothing, so the hub must not count it as the trial of an offer.
     pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), CheckInError> {
-        let result = self
-            .contact_server(
-                settings,
-                CheckInDetails {
-                    installs_now: false,
-                    ..self.details()
-                },
-            )
-            .await;
+        let details = CheckInDetails {
+            installs_now: false,
+            ..self.details()
+        };
+        let result = self.contact_server(settings, details).await;
         if settings.hub.client.is_some() || settings.vendor.is_some() {
-            self.ledger.record_check_in(
-                Route::Server,
-                result.as_ref().err().map(ToString::to_string),
-            );
+            self.ledger.record_check_in(Route::Server, &result);
         }
         result.map(drop)
     }
@@ -125,14 +114,12 @@ impl Hub {
     /// Fetches the offers that the update window may install. Without `installs_now`, the hub could
     /// respond with a version that is on trial.
     pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, CheckInError> {
-        self.contact_server(
-            &self.configuration.now(),
-            CheckInDetails {
-                installs_now: true,
-                ..self.details()
-            },
-        )
-        .await
+        let settings = self.configuration.now();
+        let details = CheckInDetails {
+            installs_now: true,
+            ..self.details()
+        };
+        self.contact_server(&settings, details).await
     }
 
     /// Stores what has happened while the cluster had no majority.
@@ -204,15 +191,12 @@ impl Hub {
             ),
             (None, None) => return,
         };
-        if !timers.server.is_due(
-            Pace {
-                every_ms,
-                first_ms,
-                spacing_ms: SERVER_SPACING_MS,
-            },
-            has_changed,
-            now_ms(),
-        ) {
+        let pace = Pace {
+            every_ms,
+            first_ms,
+            spacing_ms: SERVER_SPACING_MS,
+        };
+        if !timers.server.is_due(pace, has_changed, now_ms()) {
             if settings.hub.client.is_none() && !installs_now {
                 timers.reported = None;
             }
@@ -225,10 +209,7 @@ impl Hub {
         timers.server.record(&result, now_ms());
         let skipped = watched.details.skipped.clone();
         timers.reported = Some(watched);
-        self.ledger.record_check_in(
-            Route::Server,
-            result.as_ref().err().map(ToString::to_string),
-        );
+        self.ledger.record_check_in(Route::Server, &result);
 
         if let Ok(mut offers) = result {
             // The hub sends a skipped offer only for the banner, and has not chosen this site for
@@ -307,8 +288,7 @@ impl Hub {
         };
 
         let result = sending.await.map_err(CheckInError::Node);
-        self.ledger
-            .record_check_in(Route::Mail, result.as_ref().err().map(ToString::to_string));
+        self.ledger.record_check_in(Route::Mail, &result);
         result
     }
 
@@ -370,7 +350,7 @@ impl Hub {
                 private(&reason)
             );
             self.bundles
-                .note_bundle(&automatic("the vendor's hub"), what)
+                .note_bundle(&Caller::local_named("the vendor's hub"), what)
                 .await;
 
             let next = match (settings.hub.consent, &settings.support.key) {

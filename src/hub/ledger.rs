@@ -2,6 +2,7 @@
 //! most when the cluster has no majority, so a change that the control group cannot take stays in
 //! memory until it can.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -85,6 +86,11 @@ pub struct Ledger {
     failing_since: Mutex<Option<Instant>>,
     check_ins: AtomicU64,
     failures: AtomicU64,
+}
+
+/// Whether the site checks in with its vendor by any route.
+pub(crate) fn is_used(settings: &Settings) -> bool {
+    settings.hub.sends_summaries() || settings.vendor.is_some()
 }
 
 /// Identifies where requests and offers come from. Empty if the site has no such server.
@@ -184,7 +190,8 @@ impl Ledger {
             .await
     }
 
-    pub(crate) fn record_check_in(&self, route: Route, failure: Option<String>) {
+    pub(crate) fn record_check_in<T>(&self, route: Route, result: &Result<T, impl Display>) {
+        let failure = result.as_ref().err().map(ToString::to_string);
         let now_ms = WallTime::now().as_millis();
         self.check_ins.fetch_add(1, Ordering::Relaxed);
         self.failures
@@ -311,7 +318,6 @@ impl Subsystem for Ledger {
             };
             json!({ "machines": Vec::from_iter(self.last_check_ins().await.0.into_iter().map(describe)) })
         };
-        let is_used = settings.hub.sends_summaries() || settings.vendor.is_some();
-        is_used.then(|| BundlePart::of_all_machines("check-ins", document))
+        is_used(&settings).then(|| BundlePart::of_all_machines("check-ins", document))
     }
 }

@@ -27,7 +27,6 @@ use ringfort_diagnostics::bundle::Bundles;
 use ringfort_diagnostics::notifications::mail::Mailer;
 use ringfort_diagnostics::summary::Summaries;
 use ringfort_runtime::Runtime;
-use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
@@ -96,13 +95,5 @@ impl Hub {
             has_reported_failing: AtomicBool::new(false),
             last_install: Mutex::default(),
         }
-    }
-}
-
-/// The author that the audit names for a step that no person takes.
-fn automatic(name: &str) -> Caller {
-    Caller {
-        name: name.into(),
-        ..Caller::local()
     }
 }

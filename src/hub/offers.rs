@@ -9,8 +9,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Hub;
 use crate::ledger::OfferRefusal;
-use crate::{Hub, automatic};
 use ringfort_admin::update::view::UpdateView;
 use ringfort_admin::update::{Download, ExpectedRelease, Order};
 use ringfort_apps::deploy::{ApplyOptions, Plan, Review};
@@ -73,9 +73,9 @@ impl Hub {
         if version.is_some_and(|it| it != offer.id.version)
             || sha256.is_some_and(|it| Some(it) != digest.as_deref())
         {
-            return Err(Reason::Conflict
-                .because("the vendor has changed its offer; look at it again")
-                .into());
+            return Err(NodeError::conflict(
+                "the vendor has changed its offer; look at it again",
+            ));
         }
 
         let (hub, caller) = (Arc::clone(self), caller.clone());
@@ -145,7 +145,7 @@ impl Hub {
                 format!("the hub no longer offers this file of {id}, so cancel the update")
             }
         };
-        Err(Reason::Conflict.because(why).into())
+        Err(NodeError::conflict(why))
     }
 
     /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still
@@ -181,7 +181,7 @@ impl Hub {
 
         let Some(list) = self.configuration.now().vendor.clone() else {
             let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
-            return Err(Reason::Conflict.because(why).into());
+            return Err(NodeError::conflict(why));
         };
         let is_listed = worker::block("reading the list of releases", move || {
             list.lists(&version).map_err(|why| {
@@ -193,7 +193,7 @@ impl Hub {
         if is_listed.await? {
             Ok(())
         } else {
-            Err(Reason::Conflict.because(withdrawn).into())
+            Err(NodeError::conflict(withdrawn))
         }
     }
 
@@ -284,7 +284,7 @@ impl Hub {
         };
         *self.last_install.lock() = Some(time::mono());
 
-        let caller = automatic("update window");
+        let caller = Caller::local_named("update window");
         let result = match offer.id.kind {
             OfferKind::Release => self.begin_update_in_window(&caller, offer).await,
             OfferKind::App => self.deploy_in_window(&caller, offer).await,
@@ -327,10 +327,7 @@ impl Hub {
             .refresh_for_window()
             .await
             .map_err(|error| NodeError::Unsuitable(error.to_string()))?;
-        if !offers
-            .iter()
-            .any(|it| it.id == offer.id && it.file == offer.file)
-        {
+        if !offers.iter().any(|it| is_same_offer(it, offer)) {
             return Err(withdrawn());
         }
 
@@ -384,7 +381,7 @@ impl Hub {
 
     async fn confirm_after_download(&self, offer: &Offer) -> Result<(), NodeError> {
         let current = self.current_offer(offer.id.kind).await?;
-        if current.is_some_and(|it| it.id == offer.id && it.file == offer.file) {
+        if current.is_some_and(|it| is_same_offer(&it, offer)) {
             Ok(())
         } else {
             Err(withdrawn())
@@ -478,12 +475,10 @@ impl Hub {
         }
 
         let running = state.running_version(offer.id.kind).unwrap_or_default();
-        Err(Reason::Conflict
-            .because(format!(
-                "{} is not higher than {running}, which runs here",
-                offer.id
-            ))
-            .into())
+        Err(NodeError::conflict(format!(
+            "{} is not higher than {running}, which runs here",
+            offer.id
+        )))
     }
 
     /// Records or clears the refusal of an offer. A success keeps a refusal that demands an admin,
@@ -513,15 +508,17 @@ impl Hub {
 }
 
 impl OfferRefusal {
-    /// Whether this refusal concerns `offer`. New notes do not make it another offer, but a new
-    /// file does.
+    /// Whether this refusal concerns `offer`.
     pub(crate) fn is_about(&self, offer: &Offer) -> bool {
-        self.offer.id == offer.id && self.offer.file == offer.file
+        is_same_offer(&self.offer, offer)
     }
 }
 
+/// New notes do not make it another offer, but a new file does.
+fn is_same_offer(one: &Offer, other: &Offer) -> bool {
+    one.id == other.id && one.file == other.file
+}
+
 fn withdrawn() -> NodeError {
-    Reason::Conflict
-        .because("the vendor no longer offers that version")
-        .into()
+    NodeError::conflict("the vendor no longer offers that version")
 }

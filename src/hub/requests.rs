@@ -4,12 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Hub, automatic};
+use crate::Hub;
 use ringfort_base::time;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions};
 use ringfort_proto::hub::{AUTOMATIC_BUNDLES_MAX, Consent, HubCommand, RequestStatus};
 use ringfort_proto::privacy::private;
-use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -55,7 +54,7 @@ impl Hub {
         let result = match (open, self.configuration.now().hub.consent) {
             (None, _) | (_, Consent::Ask) => Ok(()),
             (Some(id), Consent::Never) => {
-                self.record_decline(&automatic("hub_bundles = never"), &id)
+                self.record_decline(&Caller::local_named("hub_bundles = never"), &id)
                     .await
             }
             (Some(id), Consent::Always) => self.send_automatically(&id).await,
@@ -90,7 +89,7 @@ impl Hub {
             uploads.push(time::mono());
         }
 
-        let caller = automatic("hub_bundles = always");
+        let caller = Caller::local_named("hub_bundles = always");
         let bundle = self.bundles.make(&caller, BundleOptions::default()).await?;
         // Making the bundle takes a while, in which an admin may have changed the settings.
         if !bundle.view.encrypted || !self.has_current_consent().await? {
@@ -125,7 +124,7 @@ impl Hub {
         let _deciding = self.deciding.lock().await;
         let client = self.configuration.now().hub.client.clone();
         self.check_open(request).await?;
-        let client = client.ok_or_else(|| Reason::Conflict.because("`hub_url` names no server"))?;
+        let client = client.ok_or_else(|| NodeError::conflict("`hub_url` names no server"))?;
 
         // The request names the file, so that the hub can match the two.
         let name = format!(
@@ -202,9 +201,10 @@ impl Hub {
             status @ (RequestStatus::Sent
             | RequestStatus::SentAutomatically
             | RequestStatus::Declined
-            | RequestStatus::Withdrawn) => Err(Reason::Conflict
-                .because(format!("this request is already {}", status.label()))
-                .into()),
+            | RequestStatus::Withdrawn) => Err(NodeError::conflict(format!(
+                "this request is already {}",
+                status.label()
+            ))),
         }
     }
 

@@ -114,8 +114,8 @@ impl Permits {
         let _queue_permit = take(&self.waiting, 1)?;
         let pauses_before = pause_count();
 
-        match timeout(REQUEST_WAIT_MAX, Arc::clone(&self.requests).acquire_owned()).await {
-            Ok(Ok(permit)) if pause_count() == pauses_before => Ok(permit),
+        match wait_for_permit(&self.requests, REQUEST_WAIT_MAX).await {
+            Ok(permit) if pause_count() == pauses_before => Ok(permit),
             _ => Err(NodeError::Busy),
         }
     }
@@ -136,6 +136,16 @@ fn take_wait_permit(
         _node_permit: take(semaphore, 1)?,
         _share_permit: share_permit,
     })
+}
+
+async fn wait_for_permit(
+    semaphore: &Arc<Semaphore>,
+    within: Duration,
+) -> Result<Permit, NodeError> {
+    match timeout(within, Arc::clone(semaphore).acquire_owned()).await {
+        Ok(Ok(permit)) => Ok(permit),
+        _ => Err(NodeError::Busy),
+    }
 }
 
 fn take(semaphore: &Arc<Semaphore>, count: usize) -> Result<Permit, NodeError> {
@@ -256,8 +266,7 @@ impl Permits {
             } else {
                 REQUEST_WAIT_MAX
             };
-            let acquired = timeout(wait_max, Arc::clone(&share.running).acquire_owned()).await;
-            let Ok(Ok(permit)) = acquired else {
+            let Ok(permit) = wait_for_permit(&share.running, wait_max).await else {
                 return Err(share.refuse_queued_request());
             };
             share_permit = Some(permit);
@@ -291,18 +300,12 @@ impl Permits {
 
     /// Waits for a permit to list keys.
     pub async fn wait_for_list_permit(&self) -> Result<Permit, NodeError> {
-        match timeout(OPERATION_BUDGET, Arc::clone(&self.lists).acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(NodeError::Busy),
-        }
+        wait_for_permit(&self.lists, OPERATION_BUDGET).await
     }
 
     /// Waits for a permit to send rows to another node, for as long as that node waits.
     pub async fn wait_for_rows_permit(&self) -> Result<Permit, NodeError> {
-        match timeout(ROWS_BUDGET, Arc::clone(&self.rows).acquire_owned()).await {
-            Ok(Ok(permit)) => Ok(permit),
-            _ => Err(NodeError::Busy),
-        }
+        wait_for_permit(&self.rows, ROWS_BUDGET).await
     }
 
     /// A permit for an export, an import or an examination.

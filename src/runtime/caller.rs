@@ -72,8 +72,13 @@ impl std::fmt::Debug for BaseState {
 impl Caller {
     /// The owner of this node, through the local control socket.
     pub fn local() -> Self {
+        Self::local_named("local owner")
+    }
+
+    /// The owner's rights under the name that the audit shows for an automatic step.
+    pub fn local_named(name: &str) -> Self {
         Self {
-            name: "local owner".into(),
+            name: name.into(),
             scopes: [Scope::Admin].into(),
             via: Via::Local,
             ..Self::anonymous(None)

@@ -119,13 +119,10 @@ impl DataDisk {
 
     /// Writes a body to an unnamed file, which disappears when it is closed.
     pub async fn spool_to_file(&self, mut body: Pieces) -> Result<File, NodeError> {
-        let failed = NodeError::io("keeping the upload");
+        let doing = "keeping the upload";
 
         let dir = self.dir.clone();
-        let mut file = worker::block("keeping the upload", move || {
-            data_dir::unnamed(&dir).map_err(failed)
-        })
-        .await?;
+        let mut file = worker::block_io(doing, move || data_dir::unnamed(&dir)).await?;
 
         while let Some(piece) = body.recv().await {
             let upload_error = |error| {
@@ -139,11 +136,8 @@ impl DataDisk {
             }
 
             self.check_space()?;
-            let written = worker::block("keeping the upload", move || {
-                pieces
-                    .iter()
-                    .try_for_each(|piece| file.write_all(piece))
-                    .map_err(failed)?;
+            let written = worker::block_io(doing, move || {
+                pieces.iter().try_for_each(|piece| file.write_all(piece))?;
                 Ok(file)
             });
             file = written.await?;

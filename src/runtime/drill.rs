@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
 use crate::worker;
@@ -67,11 +68,11 @@ async fn poll_file(peers: Peers, node: NodeId, path: PathBuf) {
         failures.trigger_new(&text);
         let text = keywords_for(node, &text);
         spare::apply(&text);
-        age::set(number_of(&text, "age="), clock_of(&text));
+        age::set(number_of(&text, "age="), number_of(&text, "clock="));
         let lines = number_of(&text, "storm=");
         let storm = tokio::task::spawn_blocking(move || storm(lines));
         let requested = named_lanes(&text);
-        let loss = loss_of(&text);
+        let loss: u8 = number_of(&text, "loss=");
 
         if loss != applied_loss {
             tracing::warn!(percent = loss, "a drill changed how many messages are lost");
@@ -136,28 +137,14 @@ fn storm(lines_per_s: u32) {
     }
 }
 
-/// The number after a prefix, or 0 if the prefix is absent.
-fn number_of(text: &str, word: &str) -> u32 {
+/// The number after a prefix, or 0 if the prefix is absent or the number does not fit.
+fn number_of<N: FromStr + Default>(text: &str, prefix: &str) -> N {
     let value = text
         .split_whitespace()
-        .find_map(|given| given.strip_prefix(word));
-    value.and_then(|number| number.parse().ok()).unwrap_or(0)
-}
-
-/// The wall clock's offset in seconds. Negative means behind.
-fn clock_of(text: &str) -> i64 {
-    let value = text
-        .split_whitespace()
-        .find_map(|word| word.strip_prefix("clock="));
-    value.and_then(|seconds| seconds.parse().ok()).unwrap_or(0)
-}
-
-/// The percentage of messages to drop.
-fn loss_of(text: &str) -> u8 {
-    let value = text
-        .split_whitespace()
-        .find_map(|word| word.strip_prefix("loss="));
-    value.and_then(|percent| percent.parse().ok()).unwrap_or(0)
+        .find_map(|word| word.strip_prefix(prefix));
+    value
+        .and_then(|number| number.parse().ok())
+        .unwrap_or_default()
 }
 
 fn read(path: &Path) -> String {
@@ -172,7 +159,7 @@ fn read(path: &Path) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{clock_of, keywords_for, loss_of, named_lanes, number_of, read};
+    use super::{keywords_for, named_lanes, number_of, read};
     use ringfort_base::id::NodeId;
 
     #[test]
@@ -183,15 +170,16 @@ mod tests {
             BTreeSet::from(["bulk", "control"])
         );
         assert_eq!(
-            ["", "loss=x", "bulk loss=50", "loss=300"].map(loss_of),
+            ["", "loss=x", "bulk loss=50", "loss=300"].map(|text| number_of::<u8>(text, "loss=")),
             [0, 0, 50, 0]
         );
         assert_eq!(
-            ["", "clock=x", "clock=32400", "bulk clock=-60"].map(clock_of),
+            ["", "clock=x", "clock=32400", "bulk clock=-60"]
+                .map(|text| number_of::<i64>(text, "clock=")),
             [0, 0, 32_400, -60]
         );
         assert_eq!(
-            ["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_of(text, "storm=")),
+            ["", "storm=x", "bulk storm=5 loss=1"].map(|text| number_of::<u32>(text, "storm=")),
             [0, 0, 5]
         );
         assert_eq!(

@@ -17,7 +17,7 @@ use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::Failure;
 use ringfort_proto::queue::options::InvalidJobOption;
-use ringfort_proto::refusal::Refused;
+use ringfort_proto::refusal::{Reason, Refused};
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
@@ -266,12 +266,17 @@ impl NodeError {
         Self::NotFound { what, name }
     }
 
+    /// A request that conflicts with the current state.
+    pub fn conflict(why: impl Into<String>) -> Self {
+        Reason::Conflict.because(why).into()
+    }
+
     /// Whether a conditional change was refused because another one came first.
     pub fn is_concurrent_change(&self) -> bool {
         matches!(
             self,
             Self::Control(Refused::Rejected {
-                reason: ringfort_proto::refusal::Reason::VersionChanged,
+                reason: Reason::VersionChanged,
                 ..
             })
         )
@@ -297,7 +302,7 @@ impl NodeError {
             | Self::StaleReceipt
             | Self::FileTooLarge
             | Self::Control(Refused::Rejected {
-                reason: ringfort_proto::refusal::Reason::Conflict,
+                reason: Reason::Conflict,
                 ..
             }) => self.to_string(),
             Self::OutOfRange { field, .. } => format!("`{field}` is out of range"),

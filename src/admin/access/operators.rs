@@ -9,7 +9,6 @@ use ringfort_proto::control::{State, User};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::identity::operators;
@@ -48,17 +47,13 @@ impl IdentityFiles {
 
         let dir = self.disk.dir().join("identity");
         let to_write = current.clone();
-        let done = worker::block("noting operators", move || {
+        let done = worker::block_io("noting operators", move || {
             // Skip an unchanged file, so that a start costs no write.
             if operators::read(&dir).ok().flatten().as_ref() == Some(&to_write) {
                 return Ok(());
             }
 
-            let failed = |error| NodeError::Io {
-                doing: "noting operators",
-                source: std::io::Error::other(error),
-            };
-            operators::write(&dir, &to_write).map_err(failed)
+            operators::write(&dir, &to_write).map_err(std::io::Error::other)
         });
 
         match done.await {

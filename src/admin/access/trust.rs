@@ -71,8 +71,12 @@ fn has_peers(state: &State) -> bool {
     state.members.len() > 1 || !state.invites.is_empty()
 }
 
+fn last_replacement(state: &State) -> Option<&Replacement> {
+    state.sections.trust.replacement.as_ref()
+}
+
 fn advice(state: &State) -> Vec<String> {
-    let step = state.sections.trust.replacement.as_ref().map(|it| it.step);
+    let step = last_replacement(state).map(|it| it.step);
     let is_dialed_by_site = state.site_link().is_some_and(|link| link.dial().is_none());
     let all = [
         (
@@ -113,7 +117,7 @@ impl TrustService {
 
     pub fn status(&self) -> AuthorityStatus {
         let state = self.control.state();
-        let last = state.sections.trust.replacement.as_ref();
+        let last = last_replacement(&state);
         AuthorityStatus {
             fingerprint: self.authority.now().fingerprint.clone(),
             step: last.map(|it| it.step.name().to_owned()),
@@ -134,14 +138,8 @@ impl TrustService {
         let Authority {
             pem, sha256, other, ..
         } = Authority::clone(&self.authority.now());
-        let open = self
-            .control
-            .state()
-            .sections
-            .trust
-            .replacement
-            .clone()
-            .filter(|it| !it.step.is_last());
+        let state = self.control.state();
+        let open = last_replacement(&state).filter(|it| !it.step.is_last());
         let newest_sha256 = open.map_or(sha256, |it| it.authority);
 
         let found = other
@@ -202,13 +200,7 @@ impl TrustService {
     ) -> Result<T, NodeError> {
         let doing = "using the files in identity/";
         let dir = self.dir.clone();
-        worker::block(doing, move || {
-            work(&dir).map_err(|error| NodeError::Io {
-                doing,
-                source: std::io::Error::other(error),
-            })
-        })
-        .await
+        worker::block_io(doing, move || work(&dir).map_err(std::io::Error::other)).await
     }
 
     /// Performs this node's part of the current step. `done` is the last step that this process has
@@ -225,14 +217,9 @@ impl TrustService {
             self.pin().await?;
         }
 
-        let is_due = state
-            .sections
-            .trust
-            .replacement
-            .as_ref()
-            .is_some_and(|current| {
-                !current.done.contains(&node) || *done != Some((current.authority, current.step))
-            });
+        let is_due = last_replacement(&state).is_some_and(|current| {
+            !current.done.contains(&node) || *done != Some((current.authority, current.step))
+        });
         if !is_due {
             return Ok(());
         }
@@ -316,12 +303,7 @@ impl TrustService {
         authority: [u8; 32],
     ) -> DiagnosisResponse {
         let state = self.control.state();
-        let is_open = state
-            .sections
-            .trust
-            .replacement
-            .as_ref()
-            .is_some_and(|it| it.authority == authority);
+        let is_open = last_replacement(&state).is_some_and(|it| it.authority == authority);
         if !is_open || state.member(to).is_none() {
             return DiagnosisResponse::Refused("it knows no such replacement".to_owned());
         }
@@ -393,12 +375,7 @@ impl Subsystem for TrustService {
         };
 
         let state = self.control.state();
-        let open = state
-            .sections
-            .trust
-            .replacement
-            .as_ref()
-            .filter(|it| !it.done.contains(&self.identity.node));
+        let open = last_replacement(&state).filter(|it| !it.done.contains(&self.identity.node));
         let Some(open) = open else {
             return Vec::new();
         };

@@ -48,18 +48,11 @@ impl Access {
         scopes: Vec<Scope>,
     ) -> Result<bool, NodeError> {
         let user = self.new_user(name, password, scopes).await?;
-        let applied = self
-            .control
-            .submit(
-                caller,
-                Command::PutUser {
-                    name: name.to_owned(),
-                    user,
-                },
-            )
-            .await?;
-
-        self.end_revoked(caller).await;
+        let command = Command::PutUser {
+            name: name.to_owned(),
+            user,
+        };
+        let applied = self.change_user(caller, command).await?;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
@@ -77,18 +70,11 @@ impl Access {
         }
 
         let password_hash = self.hash_new(name, password).await?;
-        self.control
-            .submit(
-                caller,
-                Command::SetPassword {
-                    name: name.to_owned(),
-                    password_hash,
-                },
-            )
-            .await?;
-
-        self.end_revoked(caller).await;
-        Ok(())
+        let command = Command::SetPassword {
+            name: name.to_owned(),
+            password_hash,
+        };
+        self.change_user(caller, command).await.map(drop)
     }
 
     /// Changes a user's scopes and keeps its sessions. A missing user is added without a password,
@@ -116,8 +102,7 @@ impl Access {
             }
         };
 
-        let applied = self.control.submit(caller, command).await?;
-        self.end_revoked(caller).await;
+        let applied = self.change_user(caller, command).await?;
         self.close_claim();
         Ok(applied == Applied::Made)
     }
@@ -151,16 +136,17 @@ impl Access {
 
     /// Removes a user with all its sessions and sign-in links.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        self.control
-            .submit(
-                caller,
-                Command::RemoveUser {
-                    name: name.to_owned(),
-                },
-            )
-            .await?;
+        let name = name.to_owned();
+        self.change_user(caller, Command::RemoveUser { name })
+            .await
+            .map(drop)
+    }
+
+    /// Commits a change of a user, and discards what it has made invalid.
+    async fn change_user(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
+        let applied = self.control.submit(caller, command).await?;
         self.end_revoked(caller).await;
-        Ok(())
+        Ok(applied)
     }
 
     /// Discards the links and invites that a change of a user has made invalid.

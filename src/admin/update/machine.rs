@@ -305,10 +305,7 @@ impl Updates {
     }
 
     async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
-        let me = Caller {
-            name: self.cluster.who.name.as_str().into(),
-            ..Caller::local()
-        };
+        let me = Caller::local_named(&self.cluster.who.name);
         let command = UpdateCommand::Report {
             node: self.cluster.who.node,
             of_ms: rollout.begun_ms,
@@ -339,10 +336,7 @@ impl Updates {
             .next()
             .is_some_and(|(node, _)| *node == self.cluster.who.node);
 
-        let me = || Caller {
-            name: self.cluster.who.name.as_str().into(),
-            ..Caller::local()
-        };
+        let me = || Caller::local_named(&self.cluster.who.name);
         if is_over && is_first && rollout.stage != Stage::Finished {
             self.control
                 .submit(&me(), Command::Update(UpdateCommand::Finish))
@@ -392,10 +386,8 @@ impl Updates {
                 "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
                 rollout.release
             );
-            return self
-                .report(rollout, Progress::Failed { reason })
-                .await
-                .map(|()| true);
+            self.report(rollout, Progress::Failed { reason }).await?;
+            return Ok(true);
         };
 
         let _receiving = self.receiving.lock().await;
@@ -412,14 +404,11 @@ impl Updates {
             };
             match copied {
                 CopyResult::Whole => {
-                    return match self.unpack(None, None).await? {
-                        Ok(_release) => Ok(true),
-                        Err(error) => {
-                            let reason = error.to_string();
-                            self.report(rollout, Progress::Failed { reason }).await?;
-                            Ok(true)
-                        }
-                    };
+                    if let Err(error) = self.unpack(None, None).await? {
+                        let reason = error.to_string();
+                        self.report(rollout, Progress::Failed { reason }).await?;
+                    }
+                    return Ok(true);
                 }
                 CopyResult::NoResponse => may_come_later = true,
                 CopyResult::Missing => {}
@@ -432,9 +421,8 @@ impl Updates {
         let reason =
             "no machine has its file any more; upload or install it again, and resume the update"
                 .to_owned();
-        self.report(rollout, Progress::Failed { reason })
-            .await
-            .map(|()| true)
+        self.report(rollout, Progress::Failed { reason }).await?;
+        Ok(true)
     }
 
     async fn copy_release(

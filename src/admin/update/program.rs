@@ -205,7 +205,7 @@ impl InstalledProgram {
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T, NodeError> {
         let data = self.data.clone();
-        worker::block(UPDATING, move || work(&data).map_err(io_error)).await
+        worker::block_io(UPDATING, move || work(&data)).await
     }
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {

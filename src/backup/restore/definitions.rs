@@ -127,15 +127,15 @@ impl Backups {
 
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
-        let put = Box::new(Put {
+        let put = Put {
             definition,
             task,
             secret: None,
             paused: true,
             at_ms: self.cluster.time_ms(),
-        });
+        };
         self.control
-            .submit(caller, Command::Source(SourceCommand::put(name, *put)))
+            .submit(caller, Command::Source(SourceCommand::put(name, put)))
             .await
             .map(drop)
     }

@@ -92,11 +92,7 @@ impl Backups {
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
             self.check_restorable(&options).await?;
-            let job = self.jobs.start(
-                options.target().unwrap_or_default().to_owned(),
-                Step::Receiving,
-                0,
-            );
+            let job = self.start_receiving(&options, 0);
             let file = match self.open_listed(name).await? {
                 Some(file) => file,
                 None => self.fetch_from_peer(name, &job).await?,

@@ -150,24 +150,21 @@ mod tests {
     use super::{BucketOptions, with_options};
     use ringfort_proto::kv::bucket::Definition;
 
+    fn with_replicas(old: Definition, n: u8, w: Option<u8>) -> Definition {
+        let options = BucketOptions {
+            n: Some(n),
+            w,
+            ..BucketOptions::default()
+        };
+        with_options(old, &options)
+    }
+
     #[test]
     fn fewer_replicas_reset_the_quorums_to_their_majority() {
-        let one = with_options(
-            Definition::default(),
-            &BucketOptions {
-                n: Some(1),
-                ..BucketOptions::default()
-            },
-        );
+        let one = with_replicas(Definition::default(), 1, None);
         assert_eq!((one.n, one.r, one.w), (1, 1, 1));
-        let five = with_options(
-            Definition::default(),
-            &BucketOptions {
-                n: Some(5),
-                w: Some(4),
-                ..BucketOptions::default()
-            },
-        );
+
+        let five = with_replicas(Definition::default(), 5, Some(4));
         assert_eq!((five.n, five.r, five.w), (5, 3, 4));
         assert!(one.check().is_ok());
         assert!(five.check().is_ok());
@@ -181,15 +178,7 @@ mod tests {
             w: 3,
             ..Definition::default()
         };
-        let with_n = |n| {
-            with_options(
-                strict.clone(),
-                &BucketOptions {
-                    n: Some(n),
-                    ..BucketOptions::default()
-                },
-            )
-        };
+        let with_n = |n| with_replicas(strict.clone(), n, None);
         assert_eq!(with_n(3), strict);
         assert_eq!((with_n(5).r, with_n(5).w), (3, 3));
     }

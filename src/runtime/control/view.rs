@@ -18,7 +18,6 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{self, IndexKey};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::refusal::Reason;
 use ringfort_proto::restore_marker;
 use ringfort_proto::site::exchange;
 use ringfort_proto::sources::definition::Mode;
@@ -186,7 +185,7 @@ impl View {
         let why = format!(
             "bucket `{bucket}` mirrors a file, and only source `{source}` writes it; change the file"
         );
-        Err(Reason::Conflict.because(why).into())
+        Err(NodeError::conflict(why))
     }
 
     /// The log of a bucket, and the sinks that a new change goes to.

@@ -7,6 +7,7 @@ use std::thread;
 
 use parking_lot::Mutex;
 
+use super::keywords_for;
 use crate::worker;
 use ringfort_base::cgroup::Group;
 use ringfort_base::id::NodeId;
@@ -77,13 +78,8 @@ impl Failures {
 }
 
 fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
-    let keywords = text
+    keywords_for(node, text)
         .split_whitespace()
-        .filter_map(|word| match word.split_once('@') {
-            Some((word, number)) => (number == node.to_string()).then_some(word),
-            None => Some(word),
-        });
-    keywords
         .filter_map(|word| ALL.iter().find(|(name, _)| *name == word))
         .map(|(_, failure)| *failure)
         .collect()

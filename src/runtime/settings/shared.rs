@@ -15,7 +15,7 @@ use ringfort_config::Source;
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_net::roots;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, S3_URL};
+use ringfort_proto::control::settings::{Changes, MAIL_PASSWORD, MAIL_SERVER, S3_URL};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::refusal::{Reason, invalid_field};
@@ -60,7 +60,6 @@ pub struct Changed {
     pub dropped_password: bool,
 }
 
-const MAIL_SERVER: &str = "mail_server";
 const MAIL_USER: &str = "mail_user";
 
 fn invalid(key: &str, why: impl std::fmt::Display) -> NodeError {
@@ -174,12 +173,10 @@ impl Configuration {
         let is_owner = caller.may(Need::Owner);
 
         if !is_owner && let Some((way, address)) = secrets::revealed(&old, &changes) {
-            return Err(Reason::Conflict
-                .because(format!(
-                    "{way}: it could reveal the secret in `{address}`; unset `{address}`, set `{way}`, and \
-                     set `{address}` again"
-                ))
-                .into());
+            return Err(NodeError::conflict(format!(
+                "{way}: it could reveal the secret in `{address}`; unset `{address}`, set `{way}`, and \
+                 set `{address}` again"
+            )));
         }
 
         let dropped = secrets::dropped_passwords(&old, &changes, is_owner);

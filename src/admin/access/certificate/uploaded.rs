@@ -93,14 +93,14 @@ impl Uploads {
             .map(|server_cert| server_cert.origin.as_str())
         {
             None => {
-                return Err(Reason::Conflict
-                    .because("this machine does not listen for HTTPS")
-                    .into());
+                return Err(NodeError::conflict(
+                    "this machine does not listen for HTTPS",
+                ));
             }
             Some(super::FILE) => {
-                return Err(Reason::Conflict
-                    .because("`tls_cert` in this machine's file wins over an upload")
-                    .into());
+                return Err(NodeError::conflict(
+                    "`tls_cert` in this machine's file wins over an upload",
+                ));
             }
             Some(_) => {}
         }
