@@ -317,14 +317,12 @@ pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let aside = aside_name(path);
     fs::rename(path, &aside)?;
-    fs::File::open(dir)?.sync_all()?;
+    sync_dir(dir)?;
     Ok(aside)
 }
 
 /// Replaces a file atomically and durably, with mode 0600.
 pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    use std::io::Write;
-    use std::os::unix::fs::OpenOptionsExt;
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".new");
@@ -342,5 +340,29 @@ pub fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
+    sync_dir(dir)
+}
+
+/// Makes the creations, renames and removals in a directory durable.
+pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
+}
+
+/// Makes the creation, rename or removal of `path` durable.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), sync_dir)
+}
+
+/// Removes a directory with its contents, if it exists.
+pub(crate) fn remove_dir(dir: &Path) -> io::Result<()> {
+    fs::remove_dir_all(dir).or_else(ignore_not_found)
+}
+
+/// Counts a removal or a rename as done if its file is already gone.
+pub(crate) fn ignore_not_found(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::NotFound {
+        Ok(())
+    } else {
+        Err(error)
+    }
 }

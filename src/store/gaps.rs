@@ -346,10 +346,7 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
     }
 
     fs::remove_file(path)?;
-    if let Some(dir) = path.parent() {
-        fs::File::open(dir)?.sync_all()?;
-    }
-    Ok(())
+    data_dir::sync_parent(path)
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {

@@ -11,6 +11,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use crate::data_dir;
 use ringfort_base::id::NodeId;
 use ringfort_proto::kv::key::IndexKey;
 
@@ -87,10 +88,7 @@ impl HintFiles {
     }
 
     pub fn remove(&self, node: NodeId, segment: u64) -> io::Result<()> {
-        match fs::remove_file(self.path(node, segment)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        fs::remove_file(self.path(node, segment)).or_else(data_dir::ignore_not_found)
     }
 }
 

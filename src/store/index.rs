@@ -88,6 +88,10 @@ pub trait Index: Send + Sync + 'static {
     }
     /// Applies changes in order. They are visible at once and become durable later.
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
+    /// Stores one sealed object, or removes the key if that is `None`.
+    fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {
+        self.apply(&[Change { key, object }])
+    }
     /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts
     /// no flush, so the caller must call [`Self::seal`] once the index [`Self::is_full`].
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {

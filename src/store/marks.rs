@@ -7,7 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::data_dir;
@@ -114,20 +114,16 @@ impl MarksFile {
         Self::open(to)?.change(|marks| *marks = known)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Marks> {
-        self.marks.lock()
-    }
-
     /// Passes the marks to `inspect`, which sees only durable ones.
     pub fn read<T>(&self, inspect: impl FnOnce(&Marks) -> T) -> T {
-        inspect(&self.lock())
+        inspect(&self.marks.lock())
     }
 
     /// Applies a change durably. Blocks on the disk unless nothing changes. After an error the
     /// marks are unchanged.
     pub fn change(&self, change: impl FnOnce(&mut Marks)) -> Result<(), MarksError> {
         let _guard = self.writing.lock();
-        let before = self.lock().clone();
+        let before = self.marks.lock().clone();
         let mut next = before.clone();
         change(&mut next);
         if next == before {
@@ -139,7 +135,7 @@ impl MarksFile {
                 let path = self.dir.join(NAME);
                 MarksError::Io { path, source }
             })?;
-        *self.lock() = next;
+        *self.marks.lock() = next;
         Ok(())
     }
 
@@ -149,7 +145,7 @@ impl MarksFile {
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&next, self.dir.join(NAME))?;
-        File::open(&self.dir)?.sync_all()
+        data_dir::sync_dir(&self.dir)
     }
 }
 

@@ -153,10 +153,9 @@ impl MemoryFile {
         let mut written = self.writing.lock();
         let known = self.lock().clone();
         if known.loss.is_none() && self.is_loss_accepted() {
-            match fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                Ok(()) | Err(_) => self.is_loss_accepted.store(false, Ordering::Relaxed),
-            }
+            fs::remove_file(self.path.with_file_name(LOSS_ACCEPTED))
+                .or_else(data_dir::ignore_not_found)?;
+            self.is_loss_accepted.store(false, Ordering::Relaxed);
         }
 
         if written.as_ref() != Some(&known) {

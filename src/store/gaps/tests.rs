@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use tempfile::TempDir;
+
 use super::{Extent, Gaps, NAME};
 use crate::index::salvage::LostRange;
 use ringfort_base::id::BucketId;
@@ -14,14 +16,24 @@ const GOLDEN: &str = concat!(
     r#"_Af___________wEBAEltjrM"}"#
 );
 
+/// A directory whose file has one gap, from key `a` to key `b`.
+fn dir_with_gap(hides_newer: bool) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec();
+    let lost = LostRange { keys, hides_newer };
+    Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
+    dir
+}
+
+fn dir_with_file(text: &str) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join(NAME), text).unwrap();
+    dir
+}
+
 #[test]
 fn golden_bytes() {
-    let dir = tempfile::tempdir().unwrap();
-    let lost = LostRange {
-        keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(),
-        hides_newer: true,
-    };
-    Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
+    let dir = dir_with_gap(true);
 
     assert_eq!(fs::read_to_string(dir.path().join(NAME)).unwrap(), GOLDEN);
     assert!(
@@ -33,12 +45,7 @@ fn golden_bytes() {
 
 #[test]
 fn an_older_release_gets_the_range_of_absent_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    let lost = LostRange {
-        keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(),
-        hides_newer: false,
-    };
-    Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
+    let dir = dir_with_gap(false);
 
     assert!(
         fs::read_to_string(dir.path().join(NAME))
@@ -49,12 +56,7 @@ fn an_older_release_gets_the_range_of_absent_keys() {
 
 #[test]
 fn the_ranges_of_an_older_release_stay_lost() {
-    let dir = tempfile::tempdir().unwrap();
-    fs::write(
-        dir.path().join(NAME),
-        r#"{ "ranges": [["BwAAAAFh", "BwAAAAFi"]] }"#,
-    )
-    .unwrap();
+    let dir = dir_with_file(r#"{ "ranges": [["BwAAAAFh", "BwAAAAFi"]] }"#);
 
     let gaps = Gaps::open(dir.path()).unwrap();
     assert!(gaps.contains(b"\x07\0\0\0\x01aa"));
@@ -67,12 +69,7 @@ fn the_ranges_of_an_older_release_stay_lost() {
 
 #[test]
 fn a_damaged_file_puts_every_key_in_doubt() {
-    let dir = tempfile::tempdir().unwrap();
-    fs::write(
-        dir.path().join(NAME),
-        GOLDEN.replace("gaps\":\"A", "gaps\":\"B"),
-    )
-    .unwrap();
+    let dir = dir_with_file(&GOLDEN.replace("gaps\":\"A", "gaps\":\"B"));
 
     assert!(
         Gaps::open(dir.path())

@@ -18,6 +18,7 @@ use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+use crate::data_dir::{ignore_not_found, sync_dir};
 use crate::identity::{
     self, AUTHORITY_FILE, AUTHORITY_KEY_FILE, IdentityError, peer, server, write_text,
 };
@@ -61,10 +62,8 @@ pub(super) fn read(dir: &Path, file: &str) -> Result<Option<String>, IdentityErr
 }
 
 pub(super) fn remove(dir: &Path, file: &str) -> io::Result<()> {
-    match fs::remove_file(dir.join(file)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        Ok(()) | Err(_) => fs::File::open(dir)?.sync_all(),
-    }
+    fs::remove_file(dir.join(file)).or_else(ignore_not_found)?;
+    sync_dir(dir)
 }
 
 fn remove_durably(dir: &Path, file: &str) -> Result<(), IdentityError> {
@@ -201,14 +200,12 @@ fn complete(dir: &Path) -> Result<(), IdentityError> {
         return Ok(());
     }
 
-    let rename = |(staged, file)| match fs::rename(dir.join(staged), dir.join(file)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        renamed => renamed,
-    };
+    let rename =
+        |(staged, file)| fs::rename(dir.join(staged), dir.join(file)).or_else(ignore_not_found);
     let renamed = STAGED
         .into_iter()
         .try_for_each(rename)
-        .and_then(|()| fs::File::open(dir)?.sync_all());
+        .and_then(|()| sync_dir(dir));
     renamed.map_err(|source| IdentityError::Io {
         path: dir.to_owned(),
         source,

@@ -15,7 +15,7 @@ use std::{fs, io};
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{Table, TableId};
 
-use crate::data_dir;
+use crate::data_dir::{self, ignore_not_found, remove_dir, sync_dir};
 use crate::gaps::Gaps;
 use crate::index::blocks::{self, Piece};
 use crate::index::chunks::ChunkedIndex;
@@ -61,12 +61,7 @@ pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
 pub fn open(dir: &Path, checkpoint: Option<u64>) -> Result<OpenIndex, IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair {
-        dir,
-        keyspace: keyspace_of(dir),
-        gaps: &gaps,
-        repairs: Vec::new(),
-    };
+    let mut repair = Repair::new(dir, &gaps);
 
     // Unverified gaps are recorded before the new list, so their salvage may have been interrupted.
     let checks_all = is_check_requested(dir) || !gaps.unverified().is_empty();
@@ -134,7 +129,16 @@ struct Repair<'a> {
     repairs: Vec<String>,
 }
 
-impl Repair<'_> {
+impl<'a> Repair<'a> {
+    fn new(dir: &'a Path, gaps: &'a Gaps) -> Self {
+        Self {
+            dir,
+            keyspace: keyspace_of(dir),
+            gaps,
+            repairs: Vec::new(),
+        }
+    }
+
     /// The list of tables. If it is damaged or outdated, a new one is made from the table files.
     fn current_list(&mut self, checkpoint: Option<u64>) -> Result<Manifest, IndexError> {
         let cause = match read_current_list(&self.keyspace, checkpoint) {
@@ -361,12 +365,7 @@ pub fn visit_salvaged(
 ) -> Result<(), IndexError> {
     finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
     let gaps = Gaps::open(dir)?;
-    let mut repair = Repair {
-        dir,
-        keyspace: keyspace_of(dir),
-        gaps: &gaps,
-        repairs: Vec::new(),
-    };
+    let mut repair = Repair::new(dir, &gaps);
     let manifest = match repair.current_list(checkpoint) {
         // No table is left.
         Err(IndexError::Corrupt { .. }) => return Ok(()),
@@ -402,20 +401,4 @@ fn finish_earlier_rebuild(dir: &Path) -> io::Result<()> {
     }
     fs::rename(dir.join(FRESH), dir.join(DB))?;
     sync_dir(dir)
-}
-
-fn remove_dir(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(ignore_not_found)
-}
-
-fn ignore_not_found(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound {
-        Ok(())
-    } else {
-        Err(error)
-    }
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }

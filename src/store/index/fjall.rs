@@ -26,6 +26,7 @@ use ringfort_base::cgroup;
 
 use super::settings;
 use crate::cache_size;
+use crate::data_dir::sync_dir;
 use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
@@ -118,10 +119,7 @@ impl FjallIndex {
         }
 
         let index = Self::start(dir, cache_bytes)?;
-        let keyspaces = std::fs::File::open(dir.join("keyspaces"));
-        keyspaces
-            .and_then(|keyspaces| keyspaces.sync_all())
-            .map_err(|error| from_io(&error))?;
+        sync_dir(&dir.join("keyspaces")).map_err(|error| from_io(&error))?;
         Ok(index)
     }
 
@@ -417,7 +415,7 @@ fn discard_journal(dir: &Path) -> io::Result<()> {
             std::fs::remove_file(path)?;
         }
     }
-    std::fs::File::open(dir)?.sync_all()
+    sync_dir(dir)
 }
 
 fn visit_all(

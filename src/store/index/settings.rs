@@ -1,13 +1,13 @@
 //! How the tables of the index are laid out and cached.
 
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions};
 
 use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
+use crate::data_dir::sync_parent;
 
 /// The block cache gets 1/N of the memory. It holds filters and block indexes, which need about 2
 /// MiB for a million small keys. Values come from the kernel's page cache, which takes all free
@@ -57,8 +57,7 @@ pub(super) fn recreate(dir: &Path) -> io::Result<()> {
     for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
         let path = dir.join(name);
         fs::rename(template.join(name), &path)?;
-        path.parent()
-            .map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+        sync_parent(&path)?;
     }
     remove_leftover(dir);
     Ok(())

@@ -59,6 +59,11 @@ fn filled(dir: &Path, lines: u64) -> Writer {
     writer
 }
 
+fn page_from(writer: &Writer, position: u64, query: &PageQuery) -> Page {
+    let start = ReadFrom::From(position);
+    writer.reader().page(start, query, &Everything).unwrap()
+}
+
 fn stamps(page: &Page) -> Vec<u64> {
     page.lines.iter().map(|line| line.mark.stamp).collect()
 }
@@ -104,15 +109,7 @@ fn lines_are_read_in_both_directions_page_by_page_and_none_twice() {
         bytes_max: 1,
         ..PageQuery::default()
     };
-    assert_eq!(
-        stamps(
-            &writer
-                .reader()
-                .page(ReadFrom::From(0), &small, &Everything)
-                .unwrap()
-        ),
-        [1]
-    );
+    assert_eq!(stamps(&page_from(&writer, 0, &small)), [1]);
     let tail = writer.reader().tail(2).unwrap();
     assert_eq!(
         tail.iter().map(|line| line.mark.stamp).collect::<Vec<_>>(),
@@ -161,10 +158,7 @@ fn a_full_log_drops_its_oldest_segment_and_reports_it() {
         }
     }
     writer.flush().unwrap();
-    let page = writer
-        .reader()
-        .page(ReadFrom::From(0), &PageQuery::default(), &Everything)
-        .unwrap();
+    let page = page_from(&writer, 0, &PageQuery::default());
     assert!(page.missed, "{}", page.lines[0].mark.stamp);
     assert!(
         page.lines[0].mark.stamp > 100,
@@ -229,10 +223,7 @@ fn damaged_lines_are_counted_and_skipped() {
             bytes_max: usize::MAX,
             ..PageQuery::default()
         };
-        let page = writer
-            .reader()
-            .page(ReadFrom::From(0), &page, &Everything)
-            .unwrap();
+        let page = page_from(&writer, 0, &page);
         assert!(page.damaged >= 2, "{}", page.damaged);
         assert_eq!(
             (
@@ -300,10 +291,7 @@ fn who_follows_gets_each_line_once_while_another_appends() {
         append(&mut writer, stamp, 2, 0);
         if stamp % 7 == 0 {
             writer.flush().unwrap();
-            let page = writer
-                .reader()
-                .page(ReadFrom::From(next), &PageQuery::default(), &Everything)
-                .unwrap();
+            let page = page_from(&writer, next, &PageQuery::default());
             assert!(page.ended);
             seen.extend(stamps(&page));
             next = page.next;

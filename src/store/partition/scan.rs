@@ -76,11 +76,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         from: Bound<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| {
-            IndexKey::in_partition(partition, bucket, key)
-                .as_bytes()
-                .to_vec()
-        };
+        let index_key = |key| key_bytes(partition, bucket, key);
         let from = match from {
             Bound::Unbounded => index_key(&[]),
             Bound::Included(key) => index_key(key),
@@ -105,11 +101,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         keys: Range<&[u8]>,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<(), StoreError> {
-        let index_key = |key| {
-            IndexKey::in_partition(partition, bucket, key)
-                .as_bytes()
-                .to_vec()
-        };
+        let index_key = |key| key_bytes(partition, bucket, key);
         let from = index_key(keys.start);
         let to = index_key(keys.end);
 
@@ -135,9 +127,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         after: Option<&IndexKey>,
         visit: &mut dyn FnMut(Stored<'_>) -> Result<ControlFlow<()>, StoreError>,
     ) -> Result<(), StoreError> {
-        let first = IndexKey::in_partition(partition, bucket, &[])
-            .as_bytes()
-            .to_vec();
+        let first = key_bytes(partition, bucket, &[]);
         let from = after
             .map(|after| [after.as_bytes(), &[0]].concat())
             .unwrap_or_default()
@@ -231,6 +221,13 @@ fn scan_decoded(
     damage.map_or(Ok(()), Err)
 }
 
+/// The bytes of an index key, as a bound of a scan.
+fn key_bytes(partition: PartitionId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+    IndexKey::in_partition(partition, bucket, key)
+        .as_bytes()
+        .to_vec()
+}
+
 /// The exclusive upper bound of a partition's keys.
 pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
     partition
@@ -242,9 +239,7 @@ pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
 /// The exclusive upper bound of a bucket's keys in a partition.
 pub(crate) fn end_of_bucket(partition: PartitionId, bucket: BucketId) -> Vec<u8> {
     match bucket.0.checked_add(1) {
-        Some(next) => IndexKey::in_partition(partition, BucketId(next), &[])
-            .as_bytes()
-            .to_vec(),
+        Some(next) => key_bytes(partition, BucketId(next), &[]),
         None => vec![partition.0.saturating_add(1)],
     }
 }

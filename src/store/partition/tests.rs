@@ -9,8 +9,8 @@ use parking_lot::{Condvar, Mutex};
 use ringfort_proto::kv::wire::Sealed;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
+use crate::index::Index;
 use crate::index::memory::MemoryIndex;
-use crate::index::{Change, Index};
 use crate::journal::Sizes;
 use crate::partition::open::{Owner, SIZES};
 use crate::partition::{Decision, Next, Pending, Store, StoreError, open};
@@ -90,6 +90,8 @@ impl DiskFile for GatedFile {
     }
 }
 
+type GatedStore = Store<GatedDisk, MemoryIndex>;
+
 struct Rig {
     dir: tempfile::TempDir,
     gate: Arc<Gate>,
@@ -103,7 +105,7 @@ impl Rig {
         }
     }
 
-    fn open(&self, index: MemoryIndex, is_first_start: bool) -> Store<GatedDisk, MemoryIndex> {
+    fn open(&self, index: MemoryIndex, is_first_start: bool) -> GatedStore {
         self.open_sized(
             index,
             is_first_start,
@@ -114,12 +116,7 @@ impl Rig {
         )
     }
 
-    fn open_sized(
-        &self,
-        index: MemoryIndex,
-        is_first_start: bool,
-        sizes: Sizes,
-    ) -> Store<GatedDisk, MemoryIndex> {
+    fn open_sized(&self, index: MemoryIndex, is_first_start: bool, sizes: Sizes) -> GatedStore {
         let disk = Arc::new(GatedDisk(
             FsDisk::new(self.dir.path().to_owned()),
             Arc::clone(&self.gate),
@@ -138,31 +135,65 @@ fn place(key: &str) -> IndexKey {
     IndexKey::new(BucketId(1), &Key::new(key.as_bytes().to_vec()).unwrap())
 }
 
+fn add_value(object: &mut Object, dot: Dot, body: &[u8]) {
+    let content = Content::Value {
+        content_type: String::new(),
+        body: Blob(body.to_vec().into()),
+    };
+    object.context.add_run(dot);
+    object.siblings.push(Sibling {
+        dot,
+        stamp: Stamp(0),
+        expires_ms: None,
+        content,
+    });
+}
+
+fn dot_of(node: u64, counter: u64) -> Dot {
+    let actor = Actor {
+        node: NodeId(node),
+        incarnation: Incarnation(1),
+    };
+    Dot { actor, counter }
+}
+
 /// Replaces what is there by a text.
-fn put(store: &Store<GatedDisk, MemoryIndex>, key: &str, text: &str) -> Pending {
+fn put(store: &GatedStore, key: &str, text: &str) -> Pending {
     let decide = |old: Option<&Object>, next: Next| {
         let dot = Dot {
             actor: store.actor(),
             counter: next.counter,
         };
-        let content = Content::Value {
-            content_type: String::new(),
-            body: Blob(text.to_owned().into()),
-        };
         let mut object = Object {
             siblings: vec![],
             ..old.cloned().unwrap_or_default()
         };
-        object.context.add_run(dot);
-        object.siblings.push(Sibling {
-            dot,
-            stamp: Stamp(0),
-            expires_ms: None,
-            content,
-        });
+        add_value(&mut object, dot, text.as_bytes());
         Decision::Store(Arc::new(object), ())
     };
     store.update(&place(key), decide).unwrap().0.unwrap()
+}
+
+/// Requires that a change was written, and waits until it is durable.
+#[track_caller]
+fn assert_written(change: Result<Option<Pending>, StoreError>) {
+    change.unwrap().unwrap().durable_blocking().unwrap();
+}
+
+fn remove(store: &GatedStore, key: &IndexKey) {
+    let (pending, ()) = store.update(key, |_, _| Decision::Remove(())).unwrap();
+    pending.unwrap().durable_blocking().unwrap();
+}
+
+fn renew(store: &GatedStore) {
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    runtime.unwrap().block_on(store.renew()).unwrap();
+}
+
+fn wait_for_index(store: &GatedStore) {
+    let deadline = time::mono() + OPERATION_BUDGET;
+    let durable = store.journal().durable();
+    store.progress().wait_for(durable, deadline).unwrap();
 }
 
 fn text_of(object: &Object) -> String {
@@ -172,7 +203,7 @@ fn text_of(object: &Object) -> String {
         .collect()
 }
 
-fn read(store: &Store<GatedDisk, MemoryIndex>, key: &str) -> Option<String> {
+fn read(store: &GatedStore, key: &str) -> Option<String> {
     store
         .read(&place(key))
         .unwrap()
@@ -225,17 +256,8 @@ fn the_index_gets_the_newest_change_of_each_key_in_a_batch() {
             .into_iter()
             .for_each(|key| drop(put(&store, key, &round.to_string())));
     }
-    store
-        .update(&place("b"), |_, _| Decision::Remove(()))
-        .unwrap()
-        .0
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
-    store
-        .progress()
-        .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET)
-        .unwrap();
+    remove(&store, &place("b"));
+    wait_for_index(&store);
     let text_in_index = |key| {
         Some(text_of(
             &Object::decode(&key, &store.read_index(&key).unwrap()?).unwrap(),
@@ -340,10 +362,7 @@ fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
         (read(&store, "a"), read(&store, "b").as_deref()),
         (None, Some("old"))
     );
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .unwrap();
-    runtime.block_on(store.renew()).unwrap();
+    renew(&store);
     assert_ne!(store.actor(), actor);
     put(&store, "b", "new").durable_blocking().unwrap();
     store.journal().close();
@@ -360,24 +379,7 @@ fn a_place_that_was_given_up_is_empty_before_and_after_a_start() {
 fn large(owner: u64, bytes: usize) -> Object {
     let mut object = Object::default();
     for counter in 1..=3 {
-        let dot = Dot {
-            actor: Actor {
-                node: NodeId(owner),
-                incarnation: Incarnation(1),
-            },
-            counter,
-        };
-        let content = Content::Value {
-            content_type: String::new(),
-            body: Blob(vec![7; bytes / 3].into()),
-        };
-        object.context.add_run(dot);
-        object.siblings.push(Sibling {
-            dot,
-            stamp: Stamp(0),
-            expires_ms: None,
-            content,
-        });
+        add_value(&mut object, dot_of(owner, counter), &vec![7; bytes / 3]);
     }
     object
 }
@@ -390,23 +392,16 @@ fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() 
     let store = open(true);
     let key = place("a");
     let owners = u64::from(REPLICAS_MAX);
-    let put = |object: Object| store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
-    put(large(1, largest))
-        .unwrap()
-        .0
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    let put = |object: Object| {
+        let updated = store.update(&key, |_, _| Decision::Store(Arc::new(object), ()));
+        updated.map(|(pending, ())| pending)
+    };
+    assert_written(put(large(1, largest)));
     let theirs = (2..=owners).map(|owner| large(owner, largest));
     let theirs = theirs
         .reduce(|one, other| merge::merge(&one, &other, Kind::Siblings))
         .unwrap();
-    store
-        .merge(&key, &theirs, Kind::Siblings, 0)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(store.merge(&key, &theirs, Kind::Siblings, 0));
     let merged = store.read(&key).unwrap().unwrap();
     assert_eq!(merged.siblings.len(), 3 * usize::from(REPLICAS_MAX));
     let refused = put(merged.as_ref().clone());
@@ -415,18 +410,8 @@ fn what_each_owner_took_for_itself_is_merged_where_a_write_would_be_too_large() 
         "{:?}",
         refused.err()
     );
-    put(large(1, largest))
-        .unwrap()
-        .0
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
-    store
-        .merge(&key, &merged, Kind::Siblings, 0)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(put(large(1, largest)));
+    assert_written(store.merge(&key, &merged, Kind::Siblings, 0));
     store.journal().close();
     drop(store);
     let store = open(false);
@@ -458,12 +443,9 @@ fn after_a_write_that_the_disk_refused_another_actor_mints() {
     let other = Object::default();
     assert!(store.merge(&place("c"), &other, Kind::Siblings, 0).is_ok());
     assert_eq!(read(&store, "a").as_deref(), Some("first"));
-    let is_actor_blocked = store.actor();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .unwrap();
-    runtime.block_on(store.renew()).unwrap();
-    assert!(store.actor() != is_actor_blocked);
+    let blocked_actor = store.actor();
+    renew(&store);
+    assert!(store.actor() != blocked_actor);
     assert!(!store.is_actor_blocked());
     put(&store, "a", "second").durable_blocking().unwrap();
     store.close();
@@ -475,10 +457,7 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     let index = MemoryIndex::default();
     let key = place("a");
     index
-        .apply(&[Change {
-            key: key.as_bytes(),
-            object: Some(b"not an object"),
-        }])
+        .apply_one(key.as_bytes(), Some(b"not an object"))
         .unwrap();
     let store = rig.open(index, true);
     std::assert_matches!(store.read(&key), Err(StoreError::Corrupt { .. }));
@@ -507,11 +486,8 @@ fn a_damaged_object_is_neither_served_nor_replaced() {
     store.close();
 }
 
-fn remove_buckets(store: &Store<GatedDisk, MemoryIndex>, ids: &[u32]) {
-    store
-        .progress()
-        .wait_for(store.journal().durable(), time::mono() + OPERATION_BUDGET)
-        .unwrap();
+fn remove_buckets(store: &GatedStore, ids: &[u32]) {
+    wait_for_index(store);
     for partition in PartitionId::all() {
         let mut cursor = None;
         while let Some(next) = store
@@ -554,12 +530,7 @@ fn the_data_of_buckets_that_are_not_there_goes_and_that_of_others_stays() {
     };
     for bucket in [1, 2, 3, 70_000, 70_001].map(BucketId) {
         for key in keys(bucket) {
-            index
-                .apply(&[Change {
-                    key: key.as_bytes(),
-                    object: Some(b"x"),
-                }])
-                .unwrap();
+            index.apply_one(key.as_bytes(), Some(b"x")).unwrap();
         }
     }
     let store = rig.open(index, true);
@@ -656,25 +627,8 @@ fn sealed_bytes_do_not_replace_what_only_this_node_holds() {
 
 /// An object whose only value another node wrote.
 fn foreign_object(text: &str) -> Object {
-    let dot = Dot {
-        actor: Actor {
-            node: NodeId(2),
-            incarnation: Incarnation(1),
-        },
-        counter: 1,
-    };
-    let content = Content::Value {
-        content_type: String::new(),
-        body: Blob(text.to_owned().into()),
-    };
     let mut object = Object::default();
-    object.context.add_run(dot);
-    object.siblings.push(Sibling {
-        dot,
-        stamp: Stamp(0),
-        expires_ms: None,
-        content,
-    });
+    add_value(&mut object, dot_of(2, 1), text.as_bytes());
     object
 }
 
@@ -684,16 +638,11 @@ fn a_replacement_drops_a_sibling_that_a_merge_would_keep() {
     let store = rig.open(MemoryIndex::default(), true);
     put(&store, "k", "purged ").durable_blocking().unwrap();
 
-    store
-        .merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(store.merge(&place("k"), &foreign_object("new"), Kind::Siblings, 0));
     assert_eq!(read(&store, "k").as_deref(), Some("purged new"));
 
     let replaced = store.replace(&place("k"), Some(foreign_object("new")), Kind::Siblings, 0);
-    replaced.unwrap().unwrap().durable_blocking().unwrap();
+    assert_written(replaced);
     assert_eq!(read(&store, "k").as_deref(), Some("new"));
     store.close();
 }
@@ -709,11 +658,7 @@ fn a_large_replacement_stays_out_of_the_disk_reserve() {
     std::assert_matches!(replace(&"v".repeat(CHUNK_BYTES)), Err(StoreError::NoSpace));
     assert_eq!(read(&store, "k").as_deref(), Some("old"));
 
-    replace("small")
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(replace("small"));
     assert_eq!(read(&store, "k").as_deref(), Some("small"));
     store.close();
 }
@@ -731,10 +676,7 @@ fn a_page_of_a_purge_stays_cached_until_other_partitions_are_purged() {
         store
             .shared
             .index
-            .apply(&[Change {
-                key: key.as_bytes(),
-                object: Some(&sealed),
-            }])
+            .apply_one(key.as_bytes(), Some(&sealed))
             .unwrap();
     }
     let cached_after_reads = || {

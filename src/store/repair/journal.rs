@@ -340,8 +340,6 @@ pub fn finish_replacement(journal: &Path) -> io::Result<Option<PathBuf>> {
         Some(data_dir::set_aside(journal)?)
     };
     fs::rename(&fresh, journal)?;
-    if let Some(parent) = journal.parent() {
-        fs::File::open(parent)?.sync_all()?;
-    }
+    data_dir::sync_parent(journal)?;
     Ok(aside)
 }

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::LostKeys;
 use super::journal::{JournalRepair, finish_replacement};
 use crate::disk::FsDisk;
+use crate::index::Index;
 use crate::index::chunks::check::CheckId;
 use crate::journal::{JournalError, recovery};
 use crate::partition::open::{self, DiskStore, OpenError, Owner, SIZES};
@@ -165,14 +166,7 @@ impl Site {
             .unwrap()
             .map(|file| file.unwrap().path())
             .collect();
-        tables.sort_by_key(|path| {
-            path.file_name()
-                .unwrap()
-                .to_str()
-                .unwrap()
-                .parse::<u64>()
-                .unwrap()
-        });
+        tables.sort_by_key(|path| table_id(path));
         tables
     }
 
@@ -240,6 +234,11 @@ impl Site {
     fn segment(&self) -> PathBuf {
         self.path("journal/000000000001.seg")
     }
+}
+
+fn table_id(table: &Path) -> u64 {
+    let name = table.file_name().unwrap().to_str().unwrap();
+    name.parse().unwrap()
 }
 
 fn copy_files(from: &Path, to: &Path) {
@@ -591,14 +590,7 @@ fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
         assert!(site.corrupt_keys(store).is_empty());
         let table = site.tables().pop().unwrap();
         flip_at(&table, 100);
-        let id = table
-            .file_name()
-            .unwrap()
-            .to_str()
-            .unwrap()
-            .parse()
-            .unwrap();
-        store.salvage_tables(&[id].into()).unwrap();
+        store.salvage_tables(&[table_id(&table)].into()).unwrap();
 
         // The refill skips a key that is not lost.
         let lost = site
@@ -690,15 +682,8 @@ fn an_older_field_index_is_built_again_at_the_start_or_by_the_scrub() {
 
     // As an index of 0.5.0, which records no position.
     let tree = crate::index::fjall::FjallIndex::open(&site.path("index/db")).unwrap();
-    crate::index::Index::apply(
-        &tree,
-        &[crate::index::Change {
-            key: key(99).as_bytes(),
-            object: None,
-        }],
-    )
-    .unwrap();
-    crate::index::Index::settle(&tree, time::mono() + TIMEOUT).unwrap();
+    tree.apply_one(key(99).as_bytes(), None).unwrap();
+    tree.settle(time::mono() + TIMEOUT).unwrap();
     drop(tree);
     put_back(&site);
     site.run(|_, store| {

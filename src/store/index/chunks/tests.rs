@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ChunkedIndex;
 use super::collect::{Collection, CollectionStep, DiskSpace};
 use super::files::{FileId, Pointer};
-use crate::index::{Change, FrozenScan, Index, directory};
+use crate::index::{FrozenScan, Index, directory};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
@@ -32,22 +32,12 @@ fn key(number: u8) -> Vec<u8> {
 
 fn put(index: &ChunkedIndex, model: &mut Model, number: u8, fill: u8) {
     let object = codec::seal(1, &key(number), &Blob(vec![fill; 60_000].into()));
-    index
-        .apply(&[Change {
-            key: &key(number),
-            object: Some(&object),
-        }])
-        .unwrap();
+    index.apply_one(&key(number), Some(&object)).unwrap();
     model.insert(key(number), object);
 }
 
 fn remove(index: &ChunkedIndex, model: &mut Model, number: u8) {
-    index
-        .apply(&[Change {
-            key: &key(number),
-            object: None,
-        }])
-        .unwrap();
+    index.apply_one(&key(number), None).unwrap();
     model.remove(&key(number));
 }
 

@@ -9,6 +9,17 @@ use super::{FjallIndex, INDEX_MEMTABLE_BYTES};
 use crate::index::{Change, Index, manifest};
 use ringfort_base::time;
 
+fn create() -> (tempfile::TempDir, FjallIndex) {
+    let parent = tempfile::tempdir().unwrap();
+    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    (parent, index)
+}
+
+fn settle(index: &FjallIndex) {
+    let deadline = time::mono() + Duration::from_secs(60);
+    index.settle(deadline).unwrap();
+}
+
 fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut found = Vec::new();
     index
@@ -24,18 +35,12 @@ fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
 #[test]
 fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
     const WRITES: u32 = 400_000;
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    let (_parent, index) = create();
     let mut largest = 0;
     for n in 0..WRITES {
         // Unordered keys give the compactions work.
         let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
-        index
-            .apply(&[Change {
-                key: key.as_bytes(),
-                object: Some(&[7; 100]),
-            }])
-            .unwrap();
+        index.apply_one(key.as_bytes(), Some(&[7; 100])).unwrap();
         largest = largest.max(index.views.current().active.size());
     }
     assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
@@ -43,8 +48,7 @@ fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
 
 #[test]
 fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    let (_parent, index) = create();
     assert!(
         index
             .views
@@ -55,16 +59,9 @@ fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
             .is_some()
     );
     for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
-        index
-            .apply(&[Change {
-                key: b"k",
-                object: object.as_deref(),
-            }])
-            .unwrap();
+        index.apply_one(b"k", object.as_deref()).unwrap();
         assert!(index.get_bulk(b"k").unwrap().is_none());
-        index
-            .settle(time::mono() + Duration::from_secs(60))
-            .unwrap();
+        settle(&index);
         assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
         assert!(object.is_none() || index.views.current().tree.tree_config().cache.size() < 70_000);
     }
@@ -72,25 +69,14 @@ fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
 
 #[test]
 fn a_frozen_scan_outlasts_later_writes_and_compactions() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    let (_parent, index) = create();
     let put = |keys: &[u8], value: u8| {
-        keys.chunks(1).for_each(|key| {
-            index
-                .apply(&[Change {
-                    key,
-                    object: Some(&[value]),
-                }])
-                .unwrap()
-        });
-    };
-    let settle = || {
-        index
-            .settle(time::mono() + Duration::from_secs(60))
-            .unwrap()
+        for key in keys.chunks(1) {
+            index.apply_one(key, Some(&[value])).unwrap();
+        }
     };
     put(b"abcd", b'1');
-    settle();
+    settle(&index);
     put(b"b", b'2');
     let frozen = index.freeze(vec![
         (b"c".into(), Some(b"3".to_vec().into())),
@@ -99,7 +85,7 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
 
     for _ in 0..10 {
         put(b"abcde", b'9');
-        settle();
+        settle(&index);
     }
 
     let mut found = Vec::new();
@@ -113,26 +99,13 @@ fn a_frozen_scan_outlasts_later_writes_and_compactions() {
 
 #[test]
 fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    index
-        .apply(&[Change {
-            key: b"a",
-            object: Some(b"1"),
-        }])
-        .unwrap();
-    index
-        .settle(time::mono() + Duration::from_secs(60))
-        .unwrap();
+    let (_parent, index) = create();
+    index.apply_one(b"a", Some(b"1")).unwrap();
+    settle(&index);
 
     let tree = index.views.current().tree.clone();
     let _as_while_a_merge_syncs = tree.get_version_history_lock();
-    index
-        .apply(&[Change {
-            key: b"b",
-            object: Some(b"2"),
-        }])
-        .unwrap();
+    index.apply_one(b"b", Some(b"2")).unwrap();
 
     assert_eq!(index.get(b"a").unwrap().unwrap(), b"1");
     assert_eq!(index.get_bulk(b"a").unwrap().as_deref(), Some(&b"1"[..]));
@@ -145,14 +118,8 @@ fn reads_and_writes_go_on_while_the_engine_holds_its_lock() {
 
 #[test]
 fn a_settled_index_keeps_no_memtable_in_memory() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-    index
-        .apply(&[Change {
-            key: b"a",
-            object: Some(b"1"),
-        }])
-        .unwrap();
+    let (_parent, index) = create();
+    index.apply_one(b"a", Some(b"1")).unwrap();
     let memtable = std::sync::Arc::downgrade(&index.views.current().active);
     let deadline = time::mono() + Duration::from_secs(10);
     index.settle(deadline).unwrap();
@@ -171,15 +138,8 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
-    index
-        .apply(&[Change {
-            key: b"a",
-            object: Some(b"1"),
-        }])
-        .unwrap();
-    index
-        .settle(time::mono() + Duration::from_secs(10))
-        .unwrap();
+    index.apply_one(b"a", Some(b"1")).unwrap();
+    settle(&index);
     drop(index);
     let keyspace = dir.join(super::KEYSPACE_DIR);
     let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
@@ -213,22 +173,11 @@ fn a_list_of_tables_with_any_bit_flipped_is_refused() {
 
 #[test]
 fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    let (_parent, index) = create();
     // Every fourth table triggers a compaction, which ends long before the next poll.
     for _ in 0..5 {
-        index
-            .apply(&[
-                Change {
-                    key: b"a",
-                    object: Some(b"1"),
-                },
-                Change {
-                    key: b"a",
-                    object: None,
-                },
-            ])
-            .unwrap();
+        let changes = [Some(&b"1"[..]), None].map(|object| Change { key: b"a", object });
+        index.apply(&changes).unwrap();
         index.seal();
         index
             .poll_for_flush(
@@ -245,12 +194,7 @@ fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_with_its_reason() 
     let dir = parent.path().join("db");
     let index = FjallIndex::create(&dir).unwrap();
     std::fs::remove_dir_all(dir.join(super::KEYSPACE_DIR).join("tables")).unwrap();
-    index
-        .apply(&[Change {
-            key: b"a",
-            object: Some(b"1"),
-        }])
-        .unwrap();
+    index.apply_one(b"a", Some(b"1")).unwrap();
     let error = index
         .settle(time::mono() + Duration::from_secs(10))
         .unwrap_err()
@@ -260,8 +204,7 @@ fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_with_its_reason() 
 
 #[test]
 fn an_empty_index_takes_next_to_no_room() {
-    let parent = tempfile::tempdir().unwrap();
-    let index = FjallIndex::create(&parent.path().join("db")).unwrap();
+    let (_parent, index) = create();
     assert!(index.bytes() < 64 * 1024, "{}", index.bytes());
 }
 
@@ -270,14 +213,6 @@ fn what_is_settled_survives_the_loss_of_fjalls_journal_and_later_writes_win() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("db");
     drop(FjallIndex::create(&dir).unwrap());
-    let put = |index: &FjallIndex, key: &[u8], object: &[u8]| {
-        index
-            .apply(&[Change {
-                key,
-                object: Some(object),
-            }])
-            .unwrap();
-    };
     for round in 0..4_u8 {
         let index = FjallIndex::open(&dir).unwrap();
         let before = all(&index);
@@ -290,12 +225,10 @@ fn what_is_settled_survives_the_loss_of_fjalls_journal_and_later_writes_win() {
             index.get(b"a").unwrap(),
             (round > 0).then(|| vec![round - 1])
         );
-        put(&index, b"a", &[round]);
-        put(&index, b"b", &[round]);
+        index.apply_one(b"a", Some(&[round])).unwrap();
+        index.apply_one(b"b", Some(&[round])).unwrap();
         assert_eq!(index.get(b"a").unwrap(), Some(vec![round]));
-        index
-            .settle(time::mono() + Duration::from_secs(10))
-            .unwrap();
-        put(&index, b"lost", b"never settled");
+        settle(&index);
+        index.apply_one(b"lost", Some(b"never settled")).unwrap();
     }
 }

@@ -309,33 +309,21 @@ impl Run {
     /// too.
     fn write_on(&self, image: Platter) -> Result<(), String> {
         let disk = MemoryDisk::holding(image);
+        let after_cut = || MemoryDisk::holding(disk.platter().after_cut());
         let mut expected = self.model.check(&disk)?.groups;
         same(&disk, &expected, "opened twice")?;
-        let mut log = same(
-            &MemoryDisk::holding(disk.platter().after_cut()),
-            &expected,
-            "power cut",
-        )?
-        .log;
+        let mut log = same(&after_cut(), &expected, "power cut")?.log;
         drop(log);
         log = same(&disk, &expected, "opened again")?.log;
         if let Some((_, tag, number, size)) = log.wants_next() {
             log.set_next(log::prepare(&disk, tag, number, size).unwrap());
         }
-        same(
-            &MemoryDisk::holding(disk.platter().after_cut()),
-            &expected,
-            "spare prepared",
-        )?;
+        same(&after_cut(), &expected, "spare prepared")?;
         // The second one never fits behind the first: the spare segment comes into use.
         for records in [vec![b"one".to_vec()], vec![vec![2; 5000], vec![3; 3000]]] {
             commit(&mut log, &records);
             expected.push(records);
-            same(
-                &MemoryDisk::holding(disk.platter().after_cut()),
-                &expected,
-                "group appended",
-            )?;
+            same(&after_cut(), &expected, "group appended")?;
         }
         Ok(())
     }

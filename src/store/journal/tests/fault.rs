@@ -33,6 +33,13 @@ struct Notifications {
     refused: Records,
 }
 
+impl Notifications {
+    fn assert_count(&self, last: Sequence) {
+        let count = self.committed.len() + self.refused.len();
+        assert_eq!(count, usize::try_from(last).unwrap());
+    }
+}
+
 struct Notes(Arc<Mutex<Notifications>>);
 
 impl Follower for Notes {
@@ -41,10 +48,7 @@ impl Follower for Notes {
         notifications
             .committed
             .extend(records.iter().map(|record| record.to_vec()));
-        assert_eq!(
-            notifications.committed.len() + notifications.refused.len(),
-            usize::try_from(last).unwrap()
-        );
+        notifications.assert_count(last);
     }
 
     fn refused(&mut self, records: &[RecordBytes], last: Sequence) {
@@ -52,10 +56,7 @@ impl Follower for Notes {
         notifications
             .refused
             .extend(records.iter().map(|record| record.to_vec()));
-        assert_eq!(
-            notifications.committed.len() + notifications.refused.len(),
-            usize::try_from(last).unwrap()
-        );
+        notifications.assert_count(last);
     }
 }
 
@@ -98,6 +99,11 @@ impl Rig {
         self.submit(record).ok()?.blocking_recv().ok()
     }
 
+    /// What a start finds after a power cut now.
+    fn durable_records(&self) -> Records {
+        records_on(self.disk.platter().after_cut())
+    }
+
     fn poisoned(&self) -> usize {
         self.poisoned.load(Ordering::SeqCst)
     }
@@ -122,13 +128,7 @@ fn assert_holds(found: &Records, acked: &Records) {
 #[test]
 fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
     for sync in 1..=20 {
-        let rig = Rig::new(
-            SIZES,
-            Faults {
-                failing_sync: Some(sync),
-                ..Faults::default()
-            },
-        );
+        let rig = Rig::new(SIZES, Faults::sync_fails(sync));
         let mut random = XorShift(sync);
         let mut acked = Records::new();
         let mut failed = false;
@@ -148,7 +148,7 @@ fn after_a_failed_sync_nothing_is_acked_and_nobody_waits() {
         assert_eq!(rig.poisoned(), 1, "sync {sync}");
         assert_eq!(rig.submit(b"late").unwrap_err(), NotSubmitted::Closed);
         assert_eq!(rig.notifications.lock().committed, acked);
-        assert_holds(&records_on(rig.disk.platter().after_cut()), &acked);
+        assert_holds(&rig.durable_records(), &acked);
 
         // The machine stays up: the cache shows what the disk never got. What a start replays must
         // be there for good, and until it has ended what was acked.
@@ -173,13 +173,7 @@ fn pending_writes_fail_when_the_journal_is_poisoned() {
         first_segment: 8 << 20,
         segment: 8 << 20,
     };
-    let rig = Rig::new(
-        sizes,
-        Faults {
-            failing_sync: Some(1),
-            ..Faults::default()
-        },
-    );
+    let rig = Rig::new(sizes, Faults::sync_fails(1));
     // Two of these make two groups: those behind the failing one are still in the queue.
     let acks: Vec<_> = (0..4)
         .map_while(|_| rig.submit(&vec![1; RECORD_BYTES_MAX]).ok())
@@ -210,7 +204,7 @@ fn short_writes_lose_nothing() {
         }
         rig.journal.close();
         assert_eq!(rig.poisoned(), 0);
-        assert_eq!(records_on(rig.disk.platter().after_cut()), records);
+        assert_eq!(rig.durable_records(), records);
     }
 }
 
@@ -220,10 +214,7 @@ fn a_full_disk_refuses_until_there_is_room_again() {
     let mut random = XorShift(2);
     let mut acked = Records::new();
     for round in 0..4 {
-        rig.disk.plan(Faults {
-            full: true,
-            ..Faults::default()
-        });
+        rig.disk.plan(Faults::disk_full());
         let mut refused = 0;
         // A spare segment may be there already: two of them fill up.
         for _ in 0..60 {
@@ -263,7 +254,7 @@ fn a_full_disk_refuses_until_there_is_room_again() {
     }
     rig.journal.close();
     assert_eq!(rig.poisoned(), 0);
-    assert_eq!(records_on(rig.disk.platter().after_cut()), acked);
+    assert_eq!(rig.durable_records(), acked);
 }
 
 /// Every state that a kill or a power cut may leave now holds these records and no others, and
@@ -284,10 +275,7 @@ fn a_group_that_finds_room_for_a_part_of_it_is_refused_and_never_comes_back() {
         let mut log = open(&disk, SIZES).unwrap().log;
         let mut acked = vec![vec![1; 50]];
         commit(&mut log, &acked);
-        disk.plan(Faults {
-            room: Some(room),
-            ..Faults::default()
-        });
+        disk.plan(Faults::room_for(room));
         match log.append([half_zeros.as_slice()]) {
             Err(JournalError::NoSpace { .. }) => refused += 1,
             written => {
@@ -326,16 +314,10 @@ fn a_start_without_room_reads_everything_and_writes_as_soon_as_there_is_some() {
         let mut log = open(&disk, SIZES).unwrap().log;
         commit(&mut log, std::slice::from_ref(&first));
         // The process ends in the middle of a write.
-        disk.plan(Faults {
-            room: Some(80),
-            ..Faults::default()
-        });
+        disk.plan(Faults::room_for(80));
         log.append([[9; 200].as_slice()]).unwrap_err();
         drop(log);
-        disk.plan(Faults {
-            room: Some(room),
-            ..Faults::default()
-        });
+        disk.plan(Faults::room_for(room));
         let opened = open(&disk, SIZES).unwrap();
         assert_eq!(opened.records(), std::slice::from_ref(&first));
         assert_keeps(&disk, &vec![first.clone()]);
@@ -362,10 +344,7 @@ fn a_superblock_that_finds_no_room_leaves_the_journal_whole() {
             commit(&mut log, std::slice::from_ref(record));
         }
         let proven = log.position();
-        disk.plan(Faults {
-            room: Some(room),
-            ..Faults::default()
-        });
+        disk.plan(Faults::room_for(room));
         match log.prove(proven) {
             Err(JournalError::NoSpace { .. }) => refused += 1,
             noted => {
@@ -392,46 +371,31 @@ fn a_superblock_that_finds_no_room_leaves_the_journal_whole() {
 fn a_copy_on_write_disk_without_room_refuses_writes_and_the_journal_goes_on() {
     let rig = Rig::new(SIZES, Faults::default());
     assert_eq!(rig.write(b"before"), Some(Ok(())));
-    rig.disk.plan(Faults {
-        room: Some(0),
-        ..Faults::default()
-    });
+    rig.disk.plan(Faults::room_for(0));
     assert_eq!(rig.journal.reserve(10).blocking_recv(), Ok(false));
     assert_eq!(rig.write(b"refused"), Some(Err(NotCommitted::NoSpace)));
     rig.disk.plan(Faults::default());
     assert_eq!(rig.journal.reserve(10).blocking_recv(), Ok(true));
     assert_eq!(rig.write(b"after"), Some(Ok(())));
-    rig.disk.plan(Faults {
-        room: Some(0),
-        ..Faults::default()
-    });
+    rig.disk.plan(Faults::room_for(0));
     rig.journal.close();
     assert_eq!(rig.poisoned(), 0);
     assert_eq!(
-        records_on(rig.disk.platter().after_cut()),
+        rig.durable_records(),
         [b"before".to_vec(), b"after".to_vec()]
     );
 }
 
 #[test]
 fn room_that_was_made_is_still_there_when_the_disk_is_full() {
-    let rig = Rig::new(
-        SIZES,
-        Faults {
-            full: true,
-            ..Faults::default()
-        },
-    );
+    let rig = Rig::new(SIZES, Faults::disk_full());
     let record = [7; 100];
     while rig.write(&record) != Some(Err(NotCommitted::NoSpace)) {}
     let room = |len| rig.journal.reserve(len).blocking_recv();
     assert_eq!(room(record.len()), Ok(false));
     rig.disk.plan(Faults::default());
     assert_eq!(room(record.len()), Ok(true));
-    rig.disk.plan(Faults {
-        full: true,
-        ..Faults::default()
-    });
+    rig.disk.plan(Faults::disk_full());
     assert_eq!(rig.write(&record), Some(Ok(())));
     rig.journal.close();
     assert!(
@@ -472,10 +436,7 @@ fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
             first_segment,
             ..SIZES
         },
-        Faults {
-            full: true,
-            ..Faults::default()
-        },
+        Faults::disk_full(),
     );
     assert_eq!(rig.write(&record), Some(Ok(())));
     let tries = |count, within| {
@@ -495,7 +456,7 @@ fn an_idle_journal_on_a_full_disk_tries_its_mark_once() {
     rig.disk.plan(Faults::default());
     assert_eq!(rig.write(&record), Some(Ok(())));
     rig.journal.close();
-    assert_eq!(records_on(rig.disk.platter().after_cut()), [record, record]);
+    assert_eq!(rig.durable_records(), [record, record]);
 }
 
 #[test]
@@ -547,7 +508,7 @@ fn a_segment_that_cannot_be_synced_is_not_used() {
     assert!(acked.len() < 60);
     rig.journal.close();
     assert_eq!(rig.poisoned(), 0);
-    assert_eq!(records_on(rig.disk.platter().after_cut()), acked);
+    assert_eq!(rig.durable_records(), acked);
 }
 
 #[test]
@@ -561,7 +522,7 @@ fn rotating_faster_than_segments_are_prepared_loses_nothing() {
             assert!(rig.disk.keeps(record), "acked and not durable");
         }
         rig.journal.close();
-        assert_eq!(records_on(rig.disk.platter().after_cut()), records);
+        assert_eq!(rig.durable_records(), records);
     }
 }
 
@@ -626,10 +587,7 @@ fn records_that_are_queued_together_are_written_even_after_a_panic() {
             .all(|ack| ack.blocking_recv() == Ok(Ok(())))
     );
     assert_eq!(rig.write(b"d"), Some(Ok(())));
-    assert_eq!(
-        records_on(rig.disk.platter().after_cut()),
-        [b"a", b"b", b"c", b"d"]
-    );
+    assert_eq!(rig.durable_records(), [b"a", b"b", b"c", b"d"]);
 }
 
 #[test]
@@ -646,7 +604,7 @@ fn closing_writes_what_waits() {
         acks.into_iter()
             .all(|ack| ack.blocking_recv() == Ok(Ok(())))
     );
-    assert_eq!(records_on(rig.disk.platter().after_cut()), records);
+    assert_eq!(rig.durable_records(), records);
     assert_eq!(rig.poisoned(), 0);
 }
 
@@ -675,7 +633,7 @@ fn with_many_writers_an_ack_comes_after_the_sync_that_covers_it() {
             .collect()
     });
     rig.journal.close();
-    let mut found = records_on(rig.disk.platter().after_cut());
+    let mut found = rig.durable_records();
     assert_eq!(rig.notifications.lock().committed, found);
     found.sort();
     acked.sort();

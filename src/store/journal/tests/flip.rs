@@ -90,6 +90,13 @@ impl Built {
         verdict
     }
 
+    /// Opens with one file cut to `len` bytes.
+    fn truncate(&self, name: &str, len: usize) -> Verdict {
+        let disk = self.disk();
+        disk.put(name, disk.bytes(name)[..len].to_vec());
+        self.check_recovery(&disk)
+    }
+
     fn check_recovery(&self, disk: &MemoryDisk) -> Verdict {
         let opened = match open(disk, SIZES) {
             Ok(opened) => opened,
@@ -237,13 +244,8 @@ fn a_segment_that_is_missing_or_short_is_refused() {
         );
         let whole = built.disk().bytes(&name);
         for len in [0, 10, 64, 1000, whole.len() - 1] {
-            let disk = built.disk();
-            disk.put(&name, whole[..len].to_vec());
-            assert_eq!(
-                built.check_recovery(&disk),
-                Verdict::Refused,
-                "{name} with {len} bytes"
-            );
+            let verdict = built.truncate(&name, len);
+            assert_eq!(verdict, Verdict::Refused, "{name} with {len} bytes");
         }
     }
 }
@@ -253,14 +255,7 @@ fn a_short_spare_segment_is_made_again() {
     let built = Built::new(true);
     let name = format::segment_name(5);
     for len in [0, 10, 64, 8191] {
-        let disk = built.disk();
-        let bytes = disk.bytes(&name)[..len].to_vec();
-        disk.put(&name, bytes);
-        assert_eq!(
-            built.check_recovery(&disk),
-            Verdict::Reported,
-            "{len} bytes"
-        );
+        assert_eq!(built.truncate(&name, len), Verdict::Reported, "{len} bytes");
     }
 }
 
@@ -271,10 +266,8 @@ fn a_superblock_that_is_missing_or_short_is_refused() {
     disk.remove(superblock::NAME).unwrap();
     assert_eq!(built.check_recovery(&disk), Verdict::Refused);
     for len in [0, 100, 4096, 8191] {
-        let disk = built.disk();
-        let bytes = disk.bytes(superblock::NAME)[..len].to_vec();
-        disk.put(superblock::NAME, bytes);
-        assert_eq!(built.check_recovery(&disk), Verdict::Refused, "{len} bytes");
+        let verdict = built.truncate(superblock::NAME, len);
+        assert_eq!(verdict, Verdict::Refused, "{len} bytes");
     }
 }
 

@@ -89,6 +89,29 @@ pub struct Faults {
     pub failing_new: bool,
 }
 
+impl Faults {
+    pub fn disk_full() -> Self {
+        Self {
+            full: true,
+            ..Self::default()
+        }
+    }
+
+    pub fn room_for(bytes: usize) -> Self {
+        Self {
+            room: Some(bytes),
+            ..Self::default()
+        }
+    }
+
+    pub fn sync_fails(number: u64) -> Self {
+        Self {
+            failing_sync: Some(number),
+            ..Self::default()
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     platter: Platter,

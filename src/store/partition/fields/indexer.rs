@@ -6,12 +6,12 @@
 //! costs a query one read and never matches.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::INDEX_STALL_EXIT;
@@ -22,6 +22,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Partitions;
 
 use super::{Built, Fields, row};
+use crate::data_dir::{remove_dir, sync_parent};
 use crate::index::fjall::{FjallIndex, from_io};
 use crate::index::{Change, Index, IndexError};
 use crate::partition::scan::end_of_bucket;
@@ -60,13 +61,6 @@ fn read_list(tree: &FjallIndex) -> Option<Built> {
     codec::unseal(VERSION, &LIST_KEY, &tree.get(&LIST_KEY).ok()??).ok()
 }
 
-fn remove_dir(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
 /// Removes a closed tree durably, if there is one.
 pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
     if !dir.exists() {
@@ -74,12 +68,9 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
     }
 
     let aside = dir.with_extension("old");
-    let removed = remove_dir(&aside).and_then(|()| fs::rename(dir, &aside));
-    let synced = removed.and_then(|()| {
-        dir.parent()
-            .map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
-    });
-    synced
+    remove_dir(&aside)
+        .and_then(|()| fs::rename(dir, &aside))
+        .and_then(|()| sync_parent(dir))
         .and_then(|()| remove_dir(&aside))
         .map_err(|error| from_io(&error))
 }
@@ -179,12 +170,11 @@ impl Indexer {
     fn write_list(&mut self) -> Result<(), IndexError> {
         let list = codec::seal(VERSION, &LIST_KEY, &*self.shared.built.lock());
         self.unflushed_bytes += list.len() as u64;
-        self.shared.tree.read().as_ref().map_or(Ok(()), |tree| {
-            tree.apply(&[Change {
-                key: &LIST_KEY,
-                object: Some(&list),
-            }])
-        })
+        self.shared
+            .tree
+            .read()
+            .as_ref()
+            .map_or(Ok(()), |tree| tree.apply_one(&LIST_KEY, Some(&list)))
     }
 
     /// Updates the rows for changes that `objects` is about to receive. Their keys must be

@@ -185,10 +185,7 @@ fn a_damaged_tree_is_built_again_and_a_damaged_object_keeps_its_partition_unbuil
     std::fs::write(dir.path().join("fields/keyspaces/1/current"), "damaged").unwrap();
     let bad = IndexKey::new(BUCKET, &Key::new(b"bad".into()).unwrap());
     objects
-        .apply(&[Change {
-            key: bad.as_bytes(),
-            object: Some(b"no object"),
-        }])
+        .apply_one(bad.as_bytes(), Some(b"no object"))
         .unwrap();
     let mut bench = Bench::open(dir.path(), &objects);
     assert!(bench.indexer.shared.built(&index_of("a")).is_empty());

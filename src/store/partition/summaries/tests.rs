@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::saved::Saved;
 use super::scrub::{Pass, Scan, ScrubOutcome};
 use crate::disk::FsDisk;
-use crate::index::{Change, Index};
+use crate::index::Index;
 use crate::journal::recovery;
 use crate::partition::open::{DiskStore, Owner, SIZES, open_dir};
 use crate::partition::{Decision, Pending, record};
@@ -30,6 +30,11 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 
 const PARTITION: PartitionId = PartitionId(7);
+const OWNER: Owner = Owner {
+    cluster: ClusterId(1),
+    node: NodeId(1),
+    is_first_start: false,
+};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keys of ten buckets, which is more than keep their leaves.
@@ -115,9 +120,8 @@ impl Rig {
 
     fn open(dir: tempfile::TempDir, is_first_start: bool) -> Self {
         let owner = Owner {
-            cluster: ClusterId(1),
-            node: NodeId(1),
             is_first_start,
+            ..OWNER
         };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         let (store, _) = open_dir(
@@ -151,21 +155,12 @@ impl Rig {
     fn change(&self, keys: &[IndexKey], counter: u64, dice: u64) -> Option<Pending> {
         let key = &keys[(dice >> 40) as usize % keys.len()];
         let object = object(counter, dice);
+        let decide = |decision: Decision<()>| self.store.update(key, |_, _| decision).unwrap().0;
         match (dice >> 32) % 8 {
-            0 => {
-                self.store
-                    .update(key, |_, _| Decision::Remove(()))
-                    .unwrap()
-                    .0
-            }
+            0 => decide(Decision::Remove(())),
             1 => Some(self.store.remove_entry(key).unwrap()),
             2..5 => self.store.merge(key, &object, Kind::Lww, 0).unwrap(),
-            _ => {
-                self.store
-                    .update(key, |_, _| Decision::Store(Arc::new(object), ()))
-                    .unwrap()
-                    .0
-            }
+            _ => decide(Decision::Store(Arc::new(object), ())),
         }
     }
 
@@ -297,10 +292,7 @@ fn the_mutant_that_forgets_an_update_is_caught_and_the_scrub_corrects_it() {
     rig.store
         .shared
         .index
-        .apply(&[Change {
-            key: keys[0].as_bytes(),
-            object: Some(&uncounted),
-        }])
+        .apply_one(keys[0].as_bytes(), Some(&uncounted))
         .unwrap();
     assert_eq!(rig.matches_a_scan(), Some(false));
 
@@ -381,15 +373,10 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
                 fs::rename(dir.join("earlier"), dir.join("journal")).unwrap();
 
                 let (journal, index) = (dir.join("journal"), dir.join("index"));
-                let owner = Owner {
-                    cluster: ClusterId(1),
-                    node: NodeId(1),
-                    is_first_start: false,
-                };
                 JournalRepair::plan(&journal, &index)
                     .unwrap()
                     .unwrap()
-                    .install(&journal, &index, owner)
+                    .install(&journal, &index, OWNER)
                     .unwrap();
             }
             1 => fs::write(&file, outdated).unwrap(),

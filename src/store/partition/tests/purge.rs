@@ -12,20 +12,9 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
         siblings: vec![],
         ..late.clone()
     };
-    store
-        .merge(&key, &tombstone, Kind::Siblings, 0)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(store.merge(&key, &tombstone, Kind::Siblings, 0));
     assert!(store.agree_to_floor(key.partition(), 1));
-    store
-        .update(&key, |_, _| Decision::Remove(()))
-        .unwrap()
-        .0
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    remove(&store, &key);
     put(&store, "a", "new").durable_blocking().unwrap();
     for is_restarted in [false, true] {
         if is_restarted {
@@ -42,12 +31,7 @@ fn a_late_copy_brings_no_purged_sibling_back_beside_a_new_write() {
             "the sender must not count this copy"
         );
     }
-    store
-        .merge(&key, &large(3, 9), Kind::Siblings, 1)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(store.merge(&key, &large(3, 9), Kind::Siblings, 1));
     assert_eq!(
         store.read(&key).unwrap().unwrap().siblings.len(),
         4,
@@ -72,30 +56,16 @@ fn what_was_read_below_the_floor_is_not_stored_where_nothing_is_held() {
     let merge = |key: &IndexKey, floor| store.merge(key, &large(2, 9), Kind::Siblings, floor);
     std::assert_matches!(merge(&elsewhere, 2), Err(StoreError::BelowFloor));
     assert_eq!(store.newest(&elsewhere).unwrap(), None);
-    merge(&place("a"), 2)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(merge(&place("a"), 2));
     assert_eq!(
         store.read(&place("a")).unwrap().unwrap().siblings.len(),
         4,
         "merged with what is there"
     );
-    merge(&elsewhere, 3)
-        .unwrap()
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    assert_written(merge(&elsewhere, 3));
     // What is minted here is read here.
     put(&store, "b", "new").durable_blocking().unwrap();
-    store
-        .update(&elsewhere, |_, _| Decision::Remove(()))
-        .unwrap()
-        .0
-        .unwrap()
-        .durable_blocking()
-        .unwrap();
+    remove(&store, &elsewhere);
     assert_eq!(store.read(&elsewhere).unwrap(), None);
     std::assert_matches!(merge(&elsewhere, 0), Err(StoreError::BelowFloor));
     store.close();
