@@ -298,10 +298,7 @@ impl Endpoint {
         }
 
         let provider = crate::tls::provider();
-        let verifier = Arc::new(pinned::Verifier {
-            authorities,
-            algorithms: provider.signature_verification_algorithms,
-        });
+        let verifier = pinned::verifier(authorities, provider.signature_verification_algorithms);
         let config = ClientConfig::builder_with_provider(provider);
         let config = config
             .with_safe_default_protocol_versions()

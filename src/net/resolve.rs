@@ -15,6 +15,12 @@ pub struct ResolveError {
     pub reason: String,
 }
 
+/// Splits `host:port`. An IPv6 address keeps its brackets, which [`resolve`] accepts.
+pub(crate) fn split_port(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host, port.parse().ok()?))
+}
+
 /// Returns at least one address, the best first.
 pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, ResolveError> {
     let bare = host.trim_start_matches('[').trim_end_matches(']');

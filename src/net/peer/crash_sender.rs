@@ -15,8 +15,8 @@ use crate::peer::stream::{Disconnect, Stream};
 use crate::peer::{Shared, stream};
 use crate::resolve::{self, ResolveError};
 use crate::tls::{PeerIdentity, PeerTls};
-use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::wire::{FrameError, Kind, NoResponseReason};
+use crate::wire::hello::{Purpose, Refusal};
+use crate::wire::{Kind, NoResponseReason};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PEER_CLOSE_TIMEOUT;
 
@@ -58,10 +58,7 @@ impl CrashSender {
     pub(super) async fn serve(mut self, shared: &Arc<Shared>, arrival: ArrivalPermit) {
         let Ok(permit) = shared.crash_senders.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _ignored = self
-                .stream
-                .send(Kind::NoResponse, 1, &NoResponseReason::Busy.encode())
-                .await;
+            let _ignored = self.stream.decline(1, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
         arrival.release();
@@ -83,11 +80,7 @@ impl CrashSender {
             Err(_panic) => {
                 shared.counters.add(Count::HandlerFailed);
                 self.stream
-                    .send(
-                        Kind::NoResponse,
-                        frame.id,
-                        &NoResponseReason::Failed.encode(),
-                    )
+                    .decline(frame.id, NoResponseReason::Failed)
                     .await
             }
         };
@@ -121,10 +114,7 @@ async fn send_request(
 ) -> Result<Vec<u8>, SendError> {
     let tls = PeerTls::new(identity)?;
 
-    let host_port = address
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = host_port.ok_or(SendError::MalformedAddress)?;
+    let (host, port) = resolve::split_port(address).ok_or(SendError::MalformedAddress)?;
     let addresses = resolve::resolve(host, port).await?;
 
     let mut last_error = SendError::NoAddress;
@@ -139,7 +129,8 @@ async fn send_request(
 
         stream::configure_socket(&tcp)?;
         let mut stream = Stream::new(tls.dial(tcp, to).await?);
-        let (kind, response) = exchange_frames(&mut stream, body).await?;
+        stream.reader.trust();
+        let (kind, response) = stream.request_once(Purpose::CrashSender, body).await?;
         let _elapsed = tokio::time::timeout(PEER_CLOSE_TIMEOUT, stream.close()).await;
 
         return match kind {
@@ -157,31 +148,4 @@ async fn send_request(
         };
     }
     Err(last_error)
-}
-
-/// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
-async fn exchange_frames<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
-    stream: &mut Stream<S>,
-    body: &[u8],
-) -> Result<(Kind, Vec<u8>), Disconnect> {
-    stream.reader.trust();
-    let hello = Hello {
-        versions: VERSIONS,
-        purpose: Purpose::CrashSender,
-        incarnation: None,
-    };
-    stream.send_hello(&hello).await?;
-
-    let mut frame = stream.reader.next().await?;
-    if frame.kind == Kind::Hello {
-        stream.send(Kind::Request, 1, body).await?;
-        frame = stream.reader.next().await?;
-    }
-
-    match frame.kind {
-        Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
-        Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
-            Err(FrameError::Unexpected.into())
-        }
-    }
 }

@@ -208,10 +208,7 @@ async fn dial_at(
         by,
     };
 
-    let (host, port) = text.rsplit_once(':').ok_or(DialError::NoAddress)?;
-    let Ok(port) = port.parse() else {
-        return Err(DialError::NoAddress);
-    };
+    let (host, port) = resolve::split_port(text).ok_or(DialError::NoAddress)?;
     let addresses = with_dial_timeout(resolve::resolve(host, port))
         .await
         .ok_or_else(|| timed_out(false, None))??;

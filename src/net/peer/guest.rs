@@ -12,10 +12,10 @@ use tokio_rustls::client::TlsStream;
 
 use crate::peer::arrive::{ArrivalPermit, Incoming};
 use crate::peer::count::Count;
-use crate::peer::stream::{Disconnect, Stream};
+use crate::peer::stream::Stream;
 use crate::peer::{Shared, stream};
-use crate::wire::hello::{Hello, Purpose, Refusal, VERSIONS};
-use crate::wire::{FrameError, Kind, NoResponseReason};
+use crate::wire::hello::{Hello, Purpose, Refusal};
+use crate::wire::{Kind, NoResponseReason};
 use crate::{resolve, tls};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{GUEST_FRAME_BYTES_MAX, PEER_CLOSE_TIMEOUT};
@@ -43,10 +43,7 @@ impl Guest {
 
         let Ok(permit) = shared.guests.try_acquire() else {
             shared.counters.add(Count::GuestBusy);
-            let _ignored = self
-                .stream
-                .send(Kind::NoResponse, frame.id, &NoResponseReason::Busy.encode())
-                .await;
+            let _ignored = self.stream.decline(frame.id, NoResponseReason::Busy).await;
             return self.stream.close().await;
         };
         arrival.release();
@@ -63,11 +60,7 @@ impl Guest {
             Ok(_) | Err(_) => {
                 shared.counters.add(Count::HandlerFailed);
                 self.stream
-                    .send(
-                        Kind::NoResponse,
-                        frame.id,
-                        &NoResponseReason::Failed.encode(),
-                    )
+                    .decline(frame.id, NoResponseReason::Failed)
                     .await
             }
         };
@@ -130,11 +123,7 @@ pub async fn identify(
         let node = tls::node_of(&tls_stream);
         // Without a Hello, the other node would count a failed handshake.
         let mut stream = Stream::new(tls_stream);
-        let hello = Hello {
-            versions: VERSIONS,
-            purpose: Purpose::Join,
-            incarnation: None,
-        };
+        let hello = Hello::without_incarnation(Purpose::Join);
         if stream.send_hello(&hello).await.is_ok() {
             let _reply = stream.reader.next().await;
         }
@@ -160,7 +149,8 @@ async fn send_request(
     };
 
     let mut stream = Stream::new(connect(text, authority_sha256).await?);
-    let (kind, response) = exchange_frames(&mut stream, body)
+    let (kind, response) = stream
+        .request_once(Purpose::Join, body)
         .await
         .map_err(|ended| failed(ended.to_string()))?;
     stream.close().await;
@@ -190,10 +180,8 @@ async fn connect(
         reason,
     };
 
-    let host_port = text
-        .rsplit_once(':')
-        .and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) = host_port.ok_or_else(|| failed("is not written as host:port".to_owned()))?;
+    let (host, port) = resolve::split_port(text)
+        .ok_or_else(|| failed("is not written as host:port".to_owned()))?;
     let addresses = resolve::resolve(host, port)
         .await
         .map_err(|error| failed(error.to_string()))?;
@@ -214,30 +202,4 @@ async fn connect(
             .map_err(|error| failed(error.to_string()));
     }
     Err(last_error)
-}
-
-/// Sends the Hello and the request. If the reply to the Hello is not a Hello, returns that reply.
-async fn exchange_frames<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin>(
-    stream: &mut Stream<S>,
-    body: &[u8],
-) -> Result<(Kind, Vec<u8>), Disconnect> {
-    let hello = Hello {
-        versions: VERSIONS,
-        purpose: Purpose::Join,
-        incarnation: None,
-    };
-    stream.send_hello(&hello).await?;
-
-    let mut frame = stream.reader.next().await?;
-    if frame.kind == Kind::Hello {
-        stream.send(Kind::Request, 1, body).await?;
-        frame = stream.reader.next().await?;
-    }
-
-    match frame.kind {
-        Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
-        Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
-            Err(FrameError::Unexpected.into())
-        }
-    }
 }

@@ -70,39 +70,22 @@ mod tests {
     fn the_later_incarnation_counts_as_long_as_it_sends() {
         let incarnations = Incarnations::default();
         let incarnation = |start, draw| Some(Incarnation { start, draw });
+        let is_replaced = |which| incarnations.replaced(which).now_or_never().is_some();
         assert!(incarnations.admit(incarnation(3, 9), || false));
         assert!(incarnations.admit(incarnation(3, 9), || false));
-        assert!(
-            incarnations
-                .replaced(incarnation(3, 9))
-                .now_or_never()
-                .is_none()
-        );
+        assert!(!is_replaced(incarnation(3, 9)));
         assert!(!incarnations.admit(incarnation(2, 99), || false));
         assert!(!incarnations.admit(incarnation(3, 8), || false));
         assert!(
-            incarnations
-                .replaced(incarnation(3, 9))
-                .now_or_never()
-                .is_none(),
+            !is_replaced(incarnation(3, 9)),
             "who is refused ends nothing"
         );
         assert!(incarnations.admit(None, || false));
-        assert!(incarnations.replaced(None).now_or_never().is_none());
+        assert!(!is_replaced(None));
         assert!(incarnations.admit(incarnation(4, 1), || false));
-        assert!(
-            incarnations
-                .replaced(incarnation(3, 9))
-                .now_or_never()
-                .is_some()
-        );
+        assert!(is_replaced(incarnation(3, 9)));
         assert!(!incarnations.admit(incarnation(3, 9), || false));
         assert!(incarnations.admit(incarnation(3, 9), || true));
-        assert!(
-            incarnations
-                .replaced(incarnation(4, 1))
-                .now_or_never()
-                .is_some()
-        );
+        assert!(is_replaced(incarnation(4, 1)));
     }
 }

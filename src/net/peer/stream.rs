@@ -12,8 +12,8 @@ use tokio::sync::Notify;
 
 use crate::wire;
 use crate::wire::decode::Decoder;
-use crate::wire::hello::{Hello, Refusal};
-use crate::wire::{Frame, FrameError, Kind};
+use crate::wire::hello::{Hello, Purpose, Refusal};
+use crate::wire::{Frame, FrameError, Kind, NoResponseReason};
 use ringfort_base::time;
 
 /// The size of the read buffer, which holds one TLS record.
@@ -89,6 +89,39 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 
     pub(super) async fn send_hello(&mut self, hello: &Hello) -> Result<(), Disconnect> {
         self.send(Kind::Hello, 0, &hello.encode()).await
+    }
+
+    /// Sends the Hello and the only request of a guest or a crash sender. If the reply to the Hello
+    /// is not a Hello, returns that reply.
+    pub(super) async fn request_once(
+        &mut self,
+        purpose: Purpose,
+        body: &[u8],
+    ) -> Result<(Kind, Vec<u8>), Disconnect> {
+        let hello = Hello::without_incarnation(purpose);
+        self.send_hello(&hello).await?;
+
+        let mut frame = self.reader.next().await?;
+        if frame.kind == Kind::Hello {
+            self.send(Kind::Request, 1, body).await?;
+            frame = self.reader.next().await?;
+        }
+
+        match frame.kind {
+            Kind::Refusal | Kind::Response | Kind::NoResponse => Ok((frame.kind, frame.body)),
+            Kind::Hello | Kind::Message | Kind::Request | Kind::Ping | Kind::Pong | Kind::Part => {
+                Err(FrameError::Unexpected.into())
+            }
+        }
+    }
+
+    /// Tells the caller why its request gets no response.
+    pub(super) async fn decline(
+        &mut self,
+        id: u64,
+        reason: NoResponseReason,
+    ) -> Result<(), Disconnect> {
+        self.send(Kind::NoResponse, id, &reason.encode()).await
     }
 
     /// Sends a refusal, if the caller is still connected, and closes the connection.

@@ -150,6 +150,11 @@ impl Inbox for Tray {
     }
 }
 
+/// The default settings, on a free port.
+fn loopback() -> Settings {
+    Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap()
+}
+
 struct Node {
     peers: Peers,
     inbox: Arc<Tray>,
@@ -158,10 +163,7 @@ struct Node {
 
 impl Node {
     fn start(identity: &PeerIdentity) -> Self {
-        Self::start_with(
-            identity,
-            Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap(),
-        )
+        Self::start_with(identity, loopback())
     }
 
     fn start_with(identity: &PeerIdentity, settings: Settings) -> Self {
@@ -215,6 +217,20 @@ impl Node {
             .map(|view| view.state)
     }
 
+    async fn lane_down(&self, other: &Self, lane: Lane, what: &str) {
+        eventually(what, || self.link(other, lane) == Some(LaneState::Down)).await;
+    }
+
+    /// Waits until the first lane of the link at `index` reports a trouble with this text.
+    async fn reports_trouble(&self, index: usize, text: &str) {
+        let is_reported = || {
+            let links = self.peers.links();
+            let why = links[index].lanes[0].why.as_ref();
+            why.is_some_and(|why| why.text.contains(text))
+        };
+        eventually(text, is_reported).await;
+    }
+
     async fn all_up(&self, other: &Self) {
         eventually("all lanes are up", || {
             Lane::ALL
@@ -240,12 +256,20 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// Two nodes that know each other.
 async fn pair() -> (Node, Node) {
-    let authority = Authority::new();
+    pair_of(&Authority::new()).await
+}
+
+async fn pair_of(authority: &Authority) -> (Node, Node) {
     let one = Node::start(&authority.node(1));
     let two = Node::start(&authority.node(2));
-    one.know(&two);
-    two.know(&one);
-    one.all_up(&two).await;
-    two.all_up(&one).await;
+    connect(&one, &two).await;
     (one, two)
+}
+
+/// Introduces two nodes, and waits until all lanes are up in both directions.
+async fn connect(one: &Node, two: &Node) {
+    one.know(two);
+    two.know(one);
+    one.all_up(two).await;
+    two.all_up(one).await;
 }

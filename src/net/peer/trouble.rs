@@ -117,46 +117,27 @@ mod tests {
             address,
             source: kind.into(),
         };
-        let kind = |error: DialError| Trouble::from(&error).kind;
-        assert_eq!(
-            kind(connect(io::ErrorKind::ConnectionRefused)),
-            Kind::Refused
-        );
-        assert_eq!(
-            kind(connect(io::ErrorKind::HostUnreachable)),
-            Kind::Unreachable
-        );
-        assert_eq!(kind(connect(io::ErrorKind::AddrNotAvailable)), Kind::Here);
-        assert_eq!(kind(connect(io::ErrorKind::ConnectionReset)), Kind::Other);
-        assert_eq!(
-            kind(DialError::Timeout {
-                address: "a:1".into(),
-                is_unassigned: true,
-                by: None
-            }),
-            Kind::Unreachable
-        );
-        assert_eq!(
-            kind(DialError::Timeout {
-                address: "a:1".into(),
-                is_unassigned: false,
-                by: None
-            }),
-            Kind::NoAnswer
-        );
-        assert_eq!(kind(DialError::HandshakeTimeout(address)), Kind::Mute);
-        assert_eq!(
-            kind(DialError::OtherNode {
-                address,
-                there: NodeId(3)
-            }),
-            Kind::Stranger
-        );
-        let late = DialError::Timeout {
+        let timeout = |is_unassigned: bool, by: Option<&str>| DialError::Timeout {
             address: "a:1".into(),
-            is_unassigned: false,
-            by: Some("vpn0".into()),
+            is_unassigned,
+            by: by.map(str::to_owned),
         };
+        let there = NodeId(3);
+
+        for (error, kind) in [
+            (connect(io::ErrorKind::ConnectionRefused), Kind::Refused),
+            (connect(io::ErrorKind::HostUnreachable), Kind::Unreachable),
+            (connect(io::ErrorKind::AddrNotAvailable), Kind::Here),
+            (connect(io::ErrorKind::ConnectionReset), Kind::Other),
+            (timeout(true, None), Kind::Unreachable),
+            (timeout(false, None), Kind::NoAnswer),
+            (DialError::HandshakeTimeout(address), Kind::Mute),
+            (DialError::OtherNode { address, there }, Kind::Stranger),
+        ] {
+            assert_eq!(Trouble::from(&error).kind, kind, "{error}");
+        }
+
+        let late = timeout(false, Some("vpn0"));
         assert_eq!(
             Trouble::from(&late).text,
             "a:1 does not answer (asked by the interface vpn0)"

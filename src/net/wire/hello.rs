@@ -147,6 +147,15 @@ impl Purpose {
 }
 
 impl Hello {
+    /// The Hello of a guest or a crash sender in this release.
+    pub(crate) fn without_incarnation(purpose: Purpose) -> Self {
+        Self {
+            versions: VERSIONS,
+            purpose,
+            incarnation: None,
+        }
+    }
+
     pub fn encode(&self) -> Vec<u8> {
         let Versions {
             lowest,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Authority, Node, TIMEOUT, eventually, pair};
+use super::{Authority, Node, TIMEOUT, connect, eventually, loopback, pair};
 use crate::peer::count::Count;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, NotSent, Settings};
@@ -26,10 +26,8 @@ async fn a_peer_that_starts_again_on_its_port_is_found_again() {
         Err(CallError::Lost),
         "it was heard, nobody knows what was done"
     );
-    eventually("its end is noticed", || {
-        one.link(&two, Lane::Requests) == Some(LaneState::Down)
-    })
-    .await;
+    one.lane_down(&two, Lane::Requests, "its end is noticed")
+        .await;
     assert_eq!(
         one.peers.send(two.id, Lane::Requests, b"x"),
         Err(NotSent::Down)
@@ -58,10 +56,7 @@ async fn a_node_that_moved_is_found_at_its_new_address() {
         two.id,
         vec![nowhere.to_string(), "not an address".to_owned()]
     ));
-    eventually("it is not there", || {
-        one.link(&two, Lane::Bulk) == Some(LaneState::Down)
-    })
-    .await;
+    one.lane_down(&two, Lane::Bulk, "it is not there").await;
     assert!(
         one.peers
             .know(two.id, vec![nowhere.to_string(), two.place()])
@@ -125,13 +120,7 @@ async fn a_forgotten_node_is_cut_off_and_refused() {
         one.count(Count::NotAdmitted) > 0 && two.count(Count::RefusedByPeer) > 0
     })
     .await;
-    eventually("it says why", || {
-        two.peers.links()[0].lanes[0]
-            .why
-            .as_ref()
-            .is_some_and(|why| why.text.contains("not known as a member"))
-    })
-    .await;
+    two.reports_trouble(0, "not known as a member").await;
     one.know(&two);
     one.all_up(&two).await;
     two.all_up(&one).await;
@@ -156,10 +145,8 @@ async fn a_cut_lane_is_silent_both_ways_and_others_are_not() {
     assert_eq!(two.ask(&one, Lane::Gossip, b"ab").await, b"ba");
     // Both sides detect the cut by its silence.
     for (from, to) in [(&one, &two), (&two, &one)] {
-        eventually("silence is noticed", || {
-            from.link(to, Lane::Control) == Some(LaneState::Down)
-        })
-        .await;
+        from.lane_down(to, Lane::Control, "silence is noticed")
+            .await;
         assert!(from.count(Count::IdleTimedOut) > 0);
         assert_eq!(from.link(to, Lane::Requests), Some(LaneState::Up));
     }
@@ -240,24 +227,20 @@ async fn a_stop_answers_what_it_was_asked() {
 #[tokio::test]
 async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     let authority = Authority::new();
-    let bind = || Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let remembered = Duration::from_secs(1);
     let one = Node::start_with(
         &authority.node(1),
         Settings {
             twin_timeout: remembered,
-            ..bind()
+            ..loopback()
         },
     );
     let incarnation = |start, draw| Settings {
         incarnation: Some(Incarnation { start, draw }),
-        ..bind()
+        ..loopback()
     };
     let two = Node::start_with(&authority.node(2), incarnation(7, 5));
-    one.know(&two);
-    two.know(&one);
-    one.all_up(&two).await;
-    two.all_up(&one).await;
+    connect(&one, &two).await;
 
     // With equal start counts either may win, but every node must choose the same.
     let earlier = Node::start_with(&authority.node(2), incarnation(7, 4));

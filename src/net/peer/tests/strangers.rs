@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rcgen::{ExtendedKeyUsagePurpose, KeyPair};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::ClientConfig;
+use rustls::client::danger::ServerCertVerified;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Authority, Node, TIMEOUT, eventually, pair};
+use super::{Authority, Node, TIMEOUT, eventually, loopback, pair, pair_of};
 use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::Count;
 use crate::peer::guest::GuestError;
 use crate::peer::twins::DuplicateNode;
 use crate::peer::{GUESTS_MAX, Settings, guest};
-use crate::tls::{PeerIdentity, PeerTls};
+use crate::tls::{PeerIdentity, PeerTls, verify};
 use crate::wire;
 use crate::wire::decode::Decoder;
 use crate::wire::hello::{Hello, Purpose, Reason, Refusal, VERSIONS, Versions};
@@ -29,53 +29,13 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::GUEST_FRAME_BYTES_MAX;
 use ringfort_base::redact::Redacted;
 
-/// Accepts any server certificate.
-#[derive(Debug)]
-struct Believes;
-
-impl ServerCertVerifier for Believes {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        crate::tls::provider()
-            .signature_verification_algorithms
-            .supported_schemes()
-    }
-}
-
 fn client(identity: Option<&PeerIdentity>) -> ClientConfig {
     let builder = ClientConfig::builder_with_provider(crate::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let any_server = verify::servers_by(|_| Ok(ServerCertVerified::assertion()));
     let builder = builder
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Believes));
+        .with_custom_certificate_verifier(any_server);
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => {
@@ -151,6 +111,17 @@ fn frame(kind: Kind, body: &[u8]) -> Vec<u8> {
     wire::encode(kind, 1, body).unwrap()
 }
 
+/// A Hello, followed by one frame with the body `ab`.
+fn hello_then(purpose: Purpose, kind: Kind) -> Vec<u8> {
+    [hello(purpose), frame(kind, b"ab")].concat()
+}
+
+async fn open_lane(node: &Node, identity: &PeerIdentity, lane: Lane) -> TlsStream<TcpStream> {
+    let mut stream = tls(node, client(Some(identity))).await.unwrap();
+    stream.write_all(&hello(Purpose::Lane(lane))).await.unwrap();
+    stream
+}
+
 /// Checks that the event was counted and did not disturb the peers.
 async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
     eventually(&format!("{times} × {count:?}"), || {
@@ -173,12 +144,7 @@ async fn unharmed(one: &Node, two: &Node, count: Count, times: u64) {
 /// knows.
 async fn visited() -> (Node, Node, Authority, PeerIdentity) {
     let authority = Authority::new();
-    let one = Node::start(&authority.node(1));
-    let two = Node::start(&authority.node(2));
-    one.know(&two);
-    two.know(&one);
-    one.all_up(&two).await;
-    two.all_up(&one).await;
+    let (one, two) = pair_of(&authority).await;
     let third = authority.node(3);
     assert!(one.peers.know(third.node, Vec::new()));
     (one, two, authority, third)
@@ -249,11 +215,7 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
         itself,
     ];
     for (number, identity) in (1..).zip(&all) {
-        let words = [
-            hello(Purpose::Lane(Lane::Requests)),
-            frame(Kind::Request, b"ab"),
-        ]
-        .concat();
+        let words = hello_then(Purpose::Lane(Lane::Requests), Kind::Request);
         assert_eq!(
             send_raw(&one, Some(identity), &words).await,
             b"",
@@ -261,11 +223,7 @@ async fn certificates_that_do_not_hold_end_in_the_handshake() {
         );
         unharmed(&one, &two, Count::BadCertificate, number).await;
     }
-    let words = [
-        hello(Purpose::Lane(Lane::Requests)),
-        frame(Kind::Request, b"ab"),
-    ]
-    .concat();
+    let words = hello_then(Purpose::Lane(Lane::Requests), Kind::Request);
     let mut stream = tls(&one, client(Some(&third))).await.unwrap();
     stream.write_all(&words).await.unwrap();
     let mut answer = [0; 32];
@@ -298,13 +256,7 @@ async fn who_dials_a_node_takes_no_other_for_it() {
     });
     let device_port = Node::start(&server);
     assert!(two.peers.know(NodeId(5), vec![device_port.place()]));
-    eventually("it is not taken", || {
-        two.peers.links()[2].lanes[0]
-            .why
-            .as_ref()
-            .is_some_and(|why| why.text.contains("certificate"))
-    })
-    .await;
+    two.reports_trouble(2, "certificate").await;
     two.peers.forget(NodeId(4));
     two.peers.forget(NodeId(5));
     unharmed(&one, &two, Count::BadCertificate, 0).await;
@@ -324,7 +276,7 @@ fn a_node_does_not_start_with_a_certificate_of_another() {
 async fn without_a_certificate_there_is_nothing_but_to_join() {
     let (one, two, ..) = visited().await;
     for (times, lane) in (1..).zip(Lane::ALL) {
-        let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
+        let words = hello_then(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
             refusal(&send_raw(&one, None, &words).await).reason,
             Reason::Purpose
@@ -333,14 +285,7 @@ async fn without_a_certificate_there_is_nothing_but_to_join() {
     }
     // A guest sends something other than a request.
     for (times, kind) in (5..).zip([Kind::Message, Kind::Ping, Kind::Response, Kind::Hello]) {
-        let response = frames(
-            &send_raw(
-                &one,
-                None,
-                &[hello(Purpose::Join), frame(kind, b"ab")].concat(),
-            )
-            .await,
-        );
+        let response = frames(&send_raw(&one, None, &hello_then(Purpose::Join, kind)).await);
         assert_eq!(
             response.iter().map(|frame| frame.kind).collect::<Vec<_>>(),
             [Kind::Hello]
@@ -456,21 +401,15 @@ async fn other_versions_are_refused_with_the_versions_named() {
         features: 1,
         required: 0,
     };
-    let bind = || Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let one = Node::start_with(
-        &authority.node(1),
-        Settings {
-            versions: versions(4, 5),
-            ..bind()
-        },
-    );
-    let two = Node::start_with(
-        &authority.node(2),
-        Settings {
-            versions: versions(5, 6),
-            ..bind()
-        },
-    );
+    let start = |node, lowest, highest| {
+        let settings = Settings {
+            versions: versions(lowest, highest),
+            ..loopback()
+        };
+        Node::start_with(&authority.node(node), settings)
+    };
+    let one = start(1, 4, 5);
+    let two = start(2, 5, 6);
     one.know(&two);
     two.know(&one);
     two.all_up(&one).await;
@@ -517,32 +456,16 @@ async fn other_versions_are_refused_with_the_versions_named() {
     );
     unharmed(&one, &two, Count::FrameUnknown, 1).await;
     // The refused node reports the reason.
-    let late = Node::start_with(
-        &authority.node(3),
-        Settings {
-            versions: versions(7, 8),
-            ..bind()
-        },
-    );
+    let late = start(3, 7, 8);
     late.know(&one);
-    eventually("the reason is there", || {
-        late.peers.links()[0].lanes[0]
-            .why
-            .as_ref()
-            .is_some_and(|why| why.text.contains("4 to 5"))
-    })
-    .await;
+    late.reports_trouble(0, "4 to 5").await;
 }
 
 #[tokio::test]
 async fn a_twin_is_refused_counted_and_reported() {
     let (one, two, authority, _) = visited().await;
     let twin = authority.node(1);
-    let words = [
-        hello(Purpose::Lane(Lane::Gossip)),
-        frame(Kind::Message, b"ab"),
-    ]
-    .concat();
+    let words = hello_then(Purpose::Lane(Lane::Gossip), Kind::Message);
     assert_eq!(
         refusal(&send_raw(&one, Some(&twin), &words).await).reason,
         Reason::SameNode
@@ -559,24 +482,12 @@ async fn a_twin_is_refused_counted_and_reported() {
 #[tokio::test]
 async fn a_newer_connection_of_a_lane_ends_the_older() {
     let (one, two, _, third) = visited().await;
-    let mut older = tls(&one, client(Some(&third))).await.unwrap();
-    older
-        .write_all(&hello(Purpose::Lane(Lane::Bulk)))
-        .await
-        .unwrap();
+    let mut older = open_lane(&one, &third, Lane::Bulk).await;
     let inbound = |lane: usize| one.peers.links()[1].lanes[lane].inbound;
     eventually("the older is let in", || inbound(3)).await;
-    let mut other_lane = tls(&one, client(Some(&third))).await.unwrap();
-    other_lane
-        .write_all(&hello(Purpose::Lane(Lane::Control)))
-        .await
-        .unwrap();
+    let mut other_lane = open_lane(&one, &third, Lane::Control).await;
     eventually("the other lane is let in", || inbound(1)).await;
-    let mut newer = tls(&one, client(Some(&third))).await.unwrap();
-    newer
-        .write_all(&hello(Purpose::Lane(Lane::Bulk)))
-        .await
-        .unwrap();
+    let mut newer = open_lane(&one, &third, Lane::Bulk).await;
     assert_eq!(
         frames(&received(&mut older).await).len(),
         1,
@@ -609,11 +520,7 @@ async fn a_newer_connection_of_a_lane_ends_the_older() {
 #[tokio::test]
 async fn a_member_that_is_not_known_here_is_refused() {
     let (one, two, authority, _) = visited().await;
-    let words = [
-        hello(Purpose::Lane(Lane::Gossip)),
-        frame(Kind::Message, b"ab"),
-    ]
-    .concat();
+    let words = hello_then(Purpose::Lane(Lane::Gossip), Kind::Message);
     let refused = refusal(&send_raw(&one, Some(&authority.node(9)), &words).await);
     assert_eq!(refused.reason, Reason::NotAdmitted);
     unharmed(&one, &two, Count::NotAdmitted, 1).await;
@@ -623,24 +530,11 @@ async fn a_member_that_is_not_known_here_is_refused() {
 async fn an_unknown_member_may_only_announce_itself() {
     let (one, two, authority, _) = visited().await;
     let node = Some(&authority.node(100));
-    let answers = frames(
-        &send_raw(
-            &one,
-            node,
-            &[
-                hello(Purpose::Lane(Lane::Control)),
-                frame(Kind::Request, b"ab"),
-            ]
-            .concat(),
-        )
-        .await,
-    )
-    .into_iter()
-    .map(|frame| frame.body)
-    .collect::<Vec<_>>();
-    assert_eq!(answers.last().map(Vec::as_slice), Some(b"ba".as_slice()));
+    let words = hello_then(Purpose::Lane(Lane::Control), Kind::Request);
+    let answers = frames(&send_raw(&one, node, &words).await);
+    assert_eq!(answers.last().unwrap().body, b"ba");
     for lane in [Lane::Gossip, Lane::Requests, Lane::Bulk] {
-        let words = [hello(Purpose::Lane(lane)), frame(Kind::Request, b"ab")].concat();
+        let words = hello_then(Purpose::Lane(lane), Kind::Request);
         assert_eq!(
             refusal(&send_raw(&one, node, &words).await).reason,
             Reason::NotAdmitted
@@ -721,7 +615,7 @@ async fn only_so_many_guests_are_answered_at_once() {
 #[tokio::test]
 async fn silent_callers_are_evicted_and_closed() {
     let authority = Authority::new();
-    let mut settings = Settings::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut settings = loopback();
     settings.arrival_timeout = Duration::from_secs(3);
     let one = Node::start_with(&authority.node(1), settings);
     let mut silent = Vec::new();
