@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::FLAPS_WINDOW;
@@ -75,10 +75,6 @@ struct BrokenLink {
 }
 
 impl Reach {
-    fn broken(&self) -> MutexGuard<'_, BTreeMap<NodeId, BrokenLink>> {
-        self.broken.lock()
-    }
-
     pub(crate) fn one_way(&self) -> BTreeSet<NodeId> {
         self.one_way.lock().clone()
     }
@@ -119,7 +115,7 @@ impl Reach {
         let up = count_lanes(LaneState::Up);
         let down = count_lanes(LaneState::Down);
         if down == 0 {
-            self.broken().remove(&view.node);
+            self.broken.lock().remove(&view.node);
             return if up == view.lanes.len() {
                 Link::Good
             } else {
@@ -140,7 +136,7 @@ impl Reach {
             })
         };
 
-        let mut broken = self.broken();
+        let mut broken = self.broken.lock();
         let was_mute_before = broken
             .get(&view.node)
             .is_some_and(|previous| previous.was_mute);
@@ -169,7 +165,8 @@ impl Reach {
 
     /// Returns the last dial failure, or `None` if any lane is up.
     pub fn trouble(&self, node: NodeId) -> Option<Trouble> {
-        self.broken()
+        self.broken
+            .lock()
             .get(&node)
             .filter(|broken| !broken.has_lane_up)?
             .why
@@ -181,7 +178,7 @@ impl Reach {
     pub fn why(&self, node: NodeId) -> String {
         let Some(BrokenLink {
             why, has_lane_up, ..
-        }) = self.broken().get(&node).cloned()
+        }) = self.broken.lock().get(&node).cloned()
         else {
             return String::new();
         };

@@ -155,13 +155,7 @@ enum Offer {
 impl Keys {
     /// Returns a page of live keys, without their values.
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
-        let bucket = self
-            .0
-            .control
-            .view_with_bucket(bucket)
-            .await?
-            .named(bucket)?
-            .id;
+        let bucket = self.bucket_id(bucket).await?;
         self.list_bucket(bucket, range, limit, Depth::Brief)
             .await
             .map(|(page, _)| page)
@@ -271,13 +265,7 @@ impl Keys {
         limit: usize,
         with_values: bool,
     ) -> Result<Found, NodeError> {
-        let bucket = self
-            .0
-            .control
-            .view_with_bucket(bucket)
-            .await?
-            .named(bucket)?
-            .id;
+        let bucket = self.bucket_id(bucket).await?;
         range.narrow_prefix(&bounds);
         let end = range.apply_bounds(bounds);
 
@@ -310,13 +298,7 @@ impl Keys {
         limit: usize,
         test: impl Fn(&[u8], &Object) -> bool,
     ) -> Result<(Found, u64), NodeError> {
-        let bucket = self
-            .0
-            .control
-            .view_with_bucket(bucket)
-            .await?
-            .named(bucket)?
-            .id;
+        let bucket = self.bucket_id(bucket).await?;
 
         let mut found = Found::new(limit, true);
         let mut read = 0;
@@ -333,6 +315,11 @@ impl Keys {
             .walk_page(bucket, (range, None), (Depth::Whole, limit), take)
             .await?;
         Ok((found, read))
+    }
+
+    async fn bucket_id(&self, name: &str) -> Result<BucketId, NodeError> {
+        let view = self.0.control.view_with_bucket(name).await?;
+        Ok(view.named(name)?.id)
     }
 
     /// Offers each live key before `end` to `take`, until the page is full or skipping takes too

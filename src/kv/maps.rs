@@ -27,10 +27,6 @@ use ringfort_runtime::error::NodeError;
 /// How long a read waits for a quorum that it does not strictly need.
 pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
 
-fn bad_patch(reason: String) -> NodeError {
-    NodeError::BadPatch(reason)
-}
-
 /// Whether a patch changes strong fields. Fails if it mixes strong and merged fields, or sets
 /// bounds on a merged one.
 fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, NodeError> {
@@ -44,7 +40,7 @@ fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, No
 
     if let Some(((strong, _), (merged, _))) = strong.first().zip(merged.first()) {
         let [strong, merged] = [strong, merged].map(|path| patch::named(path));
-        return Err(bad_patch(format!(
+        return Err(NodeError::BadPatch(format!(
             "{strong} is strong and {merged} is not, so they cannot change together; send two requests"
         )));
     }
@@ -53,7 +49,7 @@ fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, No
         .iter()
         .find(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
     {
-        Some((path, _)) => Err(bad_patch(format!(
+        Some((path, _)) => Err(NodeError::BadPatch(format!(
             "{} is not strong, so no machine could keep `least` or `most`; create the bucket with `--field NAME=strong`",
             patch::named(path)
         ))),
@@ -73,7 +69,7 @@ impl Keys {
     ) -> Result<Receipt, NodeError> {
         if bucket.definition.kind != Kind::Map {
             let kind = bucket.definition.kind.name();
-            return Err(bad_patch(format!(
+            return Err(NodeError::BadPatch(format!(
                 "PATCH needs a bucket of kind map, and this one is of kind {kind}; PUT the whole value"
             )));
         }
@@ -122,7 +118,7 @@ impl Keys {
             (Action::Put { body, .. }, Some((names, _))) => {
                 if let Some((path, _)) = map::split(&map::normal(&body.0)?, names).1.edits.first() {
                     let field = patch::named(path);
-                    return Err(bad_patch(format!(
+                    return Err(NodeError::BadPatch(format!(
                         "{field} is strong, and a PUT replaces only the other fields; PATCH it"
                     )));
                 }

@@ -77,48 +77,38 @@ impl Replica {
     /// Reports [`Self::holding`] for diagnostics. Only an owner does, so that the remains of a
     /// partition that has moved are not mistaken for a replica.
     pub fn show(&self, view: &View, key: &WireKey) -> Response {
-        let Some(key) = key.get() else {
-            return Response::Refused(Why::NotYet);
-        };
-        let Some(Known { numbers, .. }) = view.bucket(key.bucket()) else {
-            return Response::Refused(Why::NotYet);
-        };
-        if !view
-            .assignment(key.partition())
-            .is_owner(self.cluster.who.node, numbers)
-        {
-            return Response::Refused(Why::NotOwner);
+        match self.owned_key(view, key) {
+            Ok((key, _)) => Response::Where(self.holding(&key)),
+            Err(why) => Response::Refused(why),
         }
+    }
 
-        Response::Where(self.holding(&key))
+    /// Decodes a key and finds its bucket's kind. Refuses a key that this node does not own.
+    fn owned_key(&self, view: &View, key: &WireKey) -> Result<(IndexKey, Kind), Why> {
+        let key = key.get().ok_or(Why::NotYet)?;
+        let Known { kind, numbers } = view.bucket(key.bucket()).ok_or(Why::NotYet)?;
+
+        let assignment = view.assignment(key.partition());
+        if !assignment.is_owner(self.cluster.who.node, numbers) {
+            return Err(Why::NotOwner);
+        }
+        Ok((key, kind))
     }
 
     /// Returns the durable object of a key. It refuses a damaged one, which other owners can serve.
     pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, Why> {
-        let key = key
-            .get()
-            .ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
-        self.store
-            .read_sealed(&key)
-            .map_err(|error| self.refuse(error.into()))
+        let key = key.get().ok_or_else(|| refusal(PeerError::MalformedKey))?;
+        self.store.read_sealed(&key).map_err(refusal)
     }
 
     /// Returns the context of the durable object, for a reader in this epoch.
     pub fn context(&self, view: &View, key: &WireKey, epoch: u64) -> Result<Option<Context>, Why> {
-        let key = key
-            .get()
-            .ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
+        let key = key.get().ok_or_else(|| refusal(PeerError::MalformedKey))?;
         if view.assignment(key.partition()).is_over(epoch) {
             return Err(Why::Stale);
         }
 
-        self.store
-            .read_context(&key)
-            .map_err(|error| self.refuse(error.into()))
-    }
-
-    fn refuse(&self, error: PeerError) -> Why {
-        error.into_refusal()
+        self.store.read_context(&key).map_err(refusal)
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.
@@ -225,18 +215,10 @@ impl Replica {
             keyed,
             w,
         } = forwarded;
-        let Some(key) = key.get() else {
-            return Response::Refused(Why::NotYet);
+        let (key, kind) = match self.owned_key(view, &key) {
+            Ok(owned) => owned,
+            Err(why) => return Response::Refused(why),
         };
-        let Some(Known { kind, numbers }) = view.bucket(key.bucket()) else {
-            return Response::Refused(Why::NotYet);
-        };
-        if !view
-            .assignment(key.partition())
-            .is_owner(self.cluster.who.node, numbers)
-        {
-            return Response::Refused(Why::NotOwner);
-        }
 
         let op_ttl = if keyed {
             KEYED_OP_TTL
@@ -270,4 +252,9 @@ impl Replica {
         });
         Response::Received
     }
+}
+
+fn refusal(error: impl Into<PeerError>) -> Why {
+    let error: PeerError = error.into();
+    error.into_refusal()
 }
