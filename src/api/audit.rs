@@ -8,7 +8,6 @@ use crate::describe;
 use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -37,9 +36,8 @@ pub(crate) fn routes() -> Routes {
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = match query.text("chain")? {
-        Some(name) => {
-            Chain::parse(name).ok_or_else(|| bad_parameter("chain is all, access or sessions"))?
-        }
+        Some(name) => Chain::parse(name)
+            .ok_or_else(|| Problem::bad_parameter("chain is all, access or sessions"))?,
         None => Chain::All,
     };
     let after = query.number("after")?.unwrap_or(0);

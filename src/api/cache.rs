@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, not_found};
+use crate::refusal::not_found;
 use crate::{describe, headers, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -109,7 +109,7 @@ fn parse_source(source: &[u8]) -> Result<(String, Vec<u8>), Problem> {
 
     match (bucket, key) {
         (Some(bucket), Some(key)) => Ok((bucket.to_owned(), key.to_vec())),
-        _ => Err(bad_parameter(
+        _ => Err(Problem::bad_parameter(
             "`of` is BUCKET/KEY, such as prices/EDDF; repeat it for each source",
         )),
     }

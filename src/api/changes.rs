@@ -10,7 +10,6 @@ use axum::response::{IntoResponse, Response};
 use crate::describe::{Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use crate::{describe, value};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
@@ -54,7 +53,7 @@ async fn changes(
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
     if prefix.len() > KEY_BYTES_MAX {
-        return Err(bad_parameter(format!(
+        return Err(Problem::bad_parameter(format!(
             "`prefix` has at most {KEY_BYTES_MAX} bytes, as a key has"
         )));
     }

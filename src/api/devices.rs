@@ -7,7 +7,6 @@ use axum::http::Uri;
 use crate::describe::{self, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_apps::devices::{DeviceList, PAGE_SIZE_MAX};
 use ringfort_http::devices;
 use ringfort_http::problem::Problem;
@@ -81,7 +80,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceList>, Pr
     let query = parameter::parse(&uri, PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(PAGE_SIZE_DEFAULT);
     if !(1..=PAGE_SIZE_MAX).contains(&limit) {
-        return Err(bad_parameter(format!(
+        return Err(Problem::bad_parameter(format!(
             "`limit` is from 1 to {PAGE_SIZE_MAX}"
         )));
     }

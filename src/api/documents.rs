@@ -18,7 +18,7 @@ use crate::describe::{Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::header_value;
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, not_found};
+use crate::refusal::not_found;
 use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
@@ -202,7 +202,7 @@ pub(crate) async fn read(
     let at_ms = parse_time_parameter(&query, "at")?;
     let wait = long_poll::requested(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
-        return Err(bad_parameter("give `at` or `wait`, not both"));
+        return Err(Problem::bad_parameter("give `at` or `wait`, not both"));
     }
 
     let in_force = node.documents.in_force(&caller, &name, at_ms).await?;

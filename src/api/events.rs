@@ -16,7 +16,6 @@ use tokio::sync::watch;
 use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_diagnostics::timeline::events::{EventBatch, EventId};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -71,7 +70,7 @@ pub async fn events(
         None | Some("true") => true,
         Some("false") => false,
         Some(_) => {
-            return Err(bad_parameter("`follow` is true or false"));
+            return Err(Problem::bad_parameter("`follow` is true or false"));
         }
     };
 

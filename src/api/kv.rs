@@ -15,7 +15,6 @@ use crate::headers::{
     scoped_idempotency_key, text,
 };
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use crate::value::{AGE_MS, Siblings, no_such_key, read_response, sibling_response, siblings};
 use crate::{changes, describe, ranges};
 use ringfort_base::codec;
@@ -117,7 +116,9 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some("all") => Consistency::All,
         Some("local") => Consistency::Local,
         Some(_) => {
-            return Err(bad_parameter("consistency is local, quorum or all"));
+            return Err(Problem::bad_parameter(
+                "consistency is local, quorum or all",
+            ));
         }
     };
     let options = ReadOptions {
@@ -146,7 +147,9 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
                 .await;
             }
             _ if is_required => {
-                return Err(bad_parameter("`wait` goes with no other parameter"));
+                return Err(Problem::bad_parameter(
+                    "`wait` goes with no other parameter",
+                ));
             }
             _ => {}
         }
@@ -280,11 +283,10 @@ pub(crate) fn parse_write_options(
 pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => {
-            return Err(bad_parameter("give after or after_b64, not both"));
+            return Err(Problem::bad_parameter("give after or after_b64, not both"));
         }
-        (None, Some(text)) => {
-            codec::from_base64(text).ok_or_else(|| bad_parameter("after_b64 is not base64"))?
-        }
+        (None, Some(text)) => codec::from_base64(text)
+            .ok_or_else(|| Problem::bad_parameter("after_b64 is not base64"))?,
         (after, None) => after.unwrap_or_default().to_vec(),
     };
 

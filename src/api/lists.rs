@@ -29,7 +29,6 @@ use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_http::count::OutcomeOverride;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
@@ -178,7 +177,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
 
 async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
     if query.bytes("equals").or(query.bytes("starts")).is_some() {
-        return Err(bad_parameter(
+        return Err(Problem::bad_parameter(
             "`equals` and `starts` need an `index`; for keys use `prefix`",
         ));
     }
@@ -212,7 +211,8 @@ async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, 
 }
 
 fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem> {
-    let bad_cursor = || bad_parameter("with an `index`, `after` is the `next` of the page before");
+    let bad_cursor =
+        || Problem::bad_parameter("with an `index`, `after` is the `next` of the page before");
     let decode_cursor = |text| {
         codec::from_base64url(text).filter(|position| {
             position.len() <= POSITION_BYTES_MAX && index::key_of(position).is_some()

@@ -19,7 +19,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::events;
 use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, out_of_range};
+use crate::refusal::out_of_range;
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
@@ -113,7 +113,7 @@ struct LogStream {
 
 /// Converts an invalid search into a 400 response.
 fn bad_search(error: SearchError) -> Problem {
-    bad_parameter(error.to_string())
+    Problem::bad_parameter(error.to_string())
 }
 
 pub async fn show(

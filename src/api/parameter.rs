@@ -5,7 +5,6 @@ use axum::http::Uri;
 use schemars::{Schema, json_schema};
 use serde_json::{Value, json};
 
-use crate::refusal::bad_parameter;
 use ringfort_base::limits::{KEY_BYTES_MAX, REPLICAS_MAX};
 use ringfort_base::schema;
 use ringfort_http::problem::Problem;
@@ -190,7 +189,7 @@ pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
 pub(crate) fn limit_or(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(default);
     if !(1..=max).contains(&limit) {
-        return Err(bad_parameter(format!("limit is 1 to {max}")));
+        return Err(Problem::bad_parameter(format!("limit is 1 to {max}")));
     }
     Ok(limit)
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::describe::{self, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, not_found, out_of_range};
+use crate::refusal::{not_found, out_of_range};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
@@ -176,7 +176,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         // A page of zero ids leaves only the count.
         Some("true" | "") => 0,
         Some(_) => {
-            return Err(bad_parameter("`count` is true or false"));
+            return Err(Problem::bad_parameter("`count` is true or false"));
         }
     };
     let prefix = query.text("prefix")?.unwrap_or_default();

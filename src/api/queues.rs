@@ -25,7 +25,7 @@ use crate::describe::{self, OperationSpec, response};
 use crate::direct::call_without_router;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, out_of_range};
+use crate::refusal::out_of_range;
 use crate::{headers, kv};
 use ringfort_base::{schema, time};
 use ringfort_features::queues::nested::JobRun;
@@ -453,7 +453,7 @@ async fn take_jobs(
         .await
         .is_ok_and(|bytes| matches!(bytes.trim_ascii(), b"" | b"{}"))
     {
-        return Err(bad_parameter(
+        return Err(Problem::bad_parameter(
             "a take has no body; give its options in the query",
         ));
     }

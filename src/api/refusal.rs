@@ -6,10 +6,6 @@ use axum::http::StatusCode;
 
 use ringfort_http::problem::Problem;
 
-pub(crate) fn bad_parameter(detail: impl Into<Cow<'static, str>>) -> Problem {
-    Problem::bad_request("bad_parameter", detail)
-}
-
 pub(crate) fn out_of_range(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::unprocessable("out_of_range", detail)
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
-use crate::refusal::{bad_parameter, not_found};
+use crate::refusal::not_found;
 use crate::{headers, kv, lists, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
@@ -359,7 +359,7 @@ async fn release(
         None | Some("keep") => false,
         Some("drop") => true,
         Some(_) => {
-            return Err(bad_parameter(
+            return Err(Problem::bad_parameter(
                 "`state` is keep or drop; nothing was changed",
             ));
         }
@@ -475,7 +475,7 @@ async fn restore(
     let (name, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
     let missing_state_name =
-        || bad_parameter("`kept` names the refused state; nothing was changed");
+        || Problem::bad_parameter("`kept` names the refused state; nothing was changed");
     let if_match = headers::text(&headers, &header::IF_MATCH)?
         .filter(|etag| *etag != "*")
         .map(|etag| etag.trim_start_matches("W/"));

@@ -13,7 +13,7 @@ use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::files::download::FileRequest;
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::{bad_parameter, not_found};
+use crate::refusal::not_found;
 use crate::value::Siblings;
 use crate::{describe, documents, ranges, value};
 use ringfort_base::{checksum, codec};
@@ -207,7 +207,7 @@ fn redirect_response(url: String, request_uri: &Uri) -> Result<Response, Problem
         None => url,
     };
     let location = header::HeaderValue::from_bytes(url.as_bytes())
-        .map_err(|_invalid| bad_parameter("the query is not plain text"))?;
+        .map_err(|_invalid| Problem::bad_parameter("the query is not plain text"))?;
     Ok((
         StatusCode::TEMPORARY_REDIRECT,
         [(header::LOCATION, location)],
@@ -284,7 +284,7 @@ async fn try_path(
     let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
-        return Err(bad_parameter(
+        return Err(Problem::bad_parameter(
             "`path` is what follows /d, such as /stations/EDDF",
         ));
     }

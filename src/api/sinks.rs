@@ -16,7 +16,7 @@ use crate::definitions::{NamedDefinition, put_status};
 use crate::describe;
 use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::parameter::{self, ParameterType};
-use crate::refusal::{bad_parameter, out_of_range};
+use crate::refusal::out_of_range;
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{
@@ -432,7 +432,7 @@ async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>
 async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
     let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
-    let missing_hour = || bad_parameter("`hour` is missing; write it as 2026-12-01T14");
+    let missing_hour = || Problem::bad_parameter("`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing_hour)?;
     let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
 

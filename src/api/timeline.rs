@@ -9,7 +9,6 @@ use crate::describe;
 use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
 use ringfort_diagnostics::alarms::AllAlarms;
@@ -54,7 +53,7 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     let query = parameter::parse(&uri, TIMELINE_PARAMETERS)?;
     let limit = query.number("limit")?.unwrap_or(TIMELINE_PAGE);
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
-        return Err(bad_parameter(format!(
+        return Err(Problem::bad_parameter(format!(
             "`limit` is 1 to {TIMELINE_PAGE_MAX}"
         )));
     }
@@ -68,7 +67,7 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
             "`kind` {} is unknown; the kinds are {kinds}",
             name.escape_default()
         );
-        return Err(bad_parameter(detail));
+        return Err(Problem::bad_parameter(detail));
     }
 
     let defaults = Filter::default();
@@ -88,7 +87,7 @@ fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Pro
         None | Some("") => Ok(None),
         Some(text) => Filter::period(text)
             .map(Some)
-            .map_err(|why| bad_parameter(format!("`{name}` is {why}"))),
+            .map_err(|why| Problem::bad_parameter(format!("`{name}` is {why}"))),
     }
 }
 

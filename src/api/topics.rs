@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::describe::{OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use crate::{headers, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -61,7 +60,7 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let query = parameter::parse(&parts.uri, APPEND_PARAMETERS)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     if prefix.len() > PREFIX_BYTES_MAX {
-        return Err(bad_parameter(format!(
+        return Err(Problem::bad_parameter(format!(
             "`prefix` has at most {PREFIX_BYTES_MAX} bytes"
         )));
     }

@@ -11,7 +11,6 @@ use serde_json::json;
 use crate::describe::{self, Content, OperationSpec, response};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
-use crate::refusal::bad_parameter;
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -73,7 +72,7 @@ pub async fn import(
         None | Some("replace") => ExistingRow::Replace,
         Some("keep") => ExistingRow::Keep,
         Some(_) => {
-            return Err(bad_parameter("existing is replace or keep"));
+            return Err(Problem::bad_parameter("existing is replace or keep"));
         }
     };
 
@@ -132,7 +131,7 @@ fn import_format(query: &Query, content_type: &ContentType) -> Result<Format, Pr
     match (query.text("format")?, content_type.media_type.as_str()) {
         (Some("csv" | "xlsx"), _) | (None, CSV | XLSX) => Ok(Format::Csv),
         (Some("ndjson"), _) | (None, NDJSON) => Ok(Format::Ndjson),
-        (Some(_), _) => Err(bad_parameter("format is csv, xlsx or ndjson")),
+        (Some(_), _) => Err(Problem::bad_parameter("format is csv, xlsx or ndjson")),
         (None, _) => {
             let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
             Err(Problem::bad_request("format_needed", detail))
@@ -145,7 +144,7 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
         None => Ok(None),
         Some("csv") => Ok(Some(Format::Csv)),
         Some("ndjson") => Ok(Some(Format::Ndjson)),
-        Some(_) => Err(bad_parameter("format is csv or ndjson")),
+        Some(_) => Err(Problem::bad_parameter("format is csv or ndjson")),
     }
 }
 
@@ -158,7 +157,7 @@ pub fn parse_encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
 
     let Some(encoding) = Encoding::from_name(name) else {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";
-        return Err(bad_parameter(format!(
+        return Err(Problem::bad_parameter(format!(
             "`{name}` is no encoding {examples}; nothing was changed"
         )));
     };
@@ -173,7 +172,7 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
             &[byte] if (byte.is_ascii_punctuation() && byte != b'"') || byte == b'\t' => {
                 Ok(Some(byte))
             }
-            _ => Err(bad_parameter(
+            _ => Err(Problem::bad_parameter(
                 "separator is one character such as `;`, or `tab`",
             )),
         },
@@ -181,7 +180,8 @@ fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
 }
 
 fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
-    let not_a_number = |_| bad_parameter("skip_lines is the number of lines above the header");
+    let not_a_number =
+        |_| Problem::bad_parameter("skip_lines is the number of lines above the header");
     query
         .text("skip_lines")?
         .map(|text| text.parse().map_err(not_a_number))
@@ -217,7 +217,7 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     let for_spreadsheet = match query.text("for")? {
         None => false,
         Some("spreadsheet") => true,
-        Some(_) => return Err(bad_parameter("for is spreadsheet")),
+        Some(_) => return Err(Problem::bad_parameter("for is spreadsheet")),
     };
 
     let separator = parse_separator(&query)?.unwrap_or(b',');

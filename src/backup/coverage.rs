@@ -30,13 +30,15 @@ const FIRST_BACKUP_AFTER: Duration = Duration::from_secs(300);
 /// their turn in it.
 const MISSING_AFTER: Duration = Duration::from_secs(1800);
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Verdict {
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+pub enum Verdict {
     Off,
     #[default]
     Empty,
     Recent,
-    /// There is no recent backup, but one is running or soon due.
+    // There is no recent backup, but one is running or soon due.
     Pending,
     Missing,
 }
@@ -47,7 +49,7 @@ pub(super) enum Verdict {
 pub struct CoverageView {
     /// `off`, `empty` (no data), `recent`, `pending` (the first one is due soon or running) or
     /// `missing`.
-    pub state: String,
+    pub state: Verdict,
     /// When the newest automatic backup began, on any machine or in S3.
     pub newest: Option<String>,
     /// The same in words.
@@ -278,42 +280,28 @@ impl Backups {
             .map(|at_ms| units::lasting(now_ms.saturating_sub(at_ms)));
 
         let is_on = self.is_on() || survey.is_on;
-        let (state, text) = match (
-            knowledge.evaluate(is_on, self.configuration.now().backup_every, now_ms),
-            age,
-        ) {
-            (Verdict::Off, _) if self.control.state().is_restored_copy() => (
-                "off",
+        let state = knowledge.evaluate(is_on, self.configuration.now().backup_every, now_ms);
+        let text = match (state, age) {
+            (Verdict::Off, _) if self.control.state().is_restored_copy() => {
                 "a restored copy writes no backup outside its data directory until it is promoted"
-                    .to_owned(),
-            ),
-            (Verdict::Off, _) => (
-                "off",
-                "automatic backups are off; `backup_dir` turns them on".to_owned(),
-            ),
-            (Verdict::Empty, _) => ("empty", "the cluster has no data to back up yet".to_owned()),
-            (Verdict::Recent, age) => (
-                "recent",
-                format!(
-                    "the newest automatic backup began {} ago",
-                    age.unwrap_or_default()
-                ),
-            ),
-            (Verdict::Pending, _) => (
-                "pending",
-                "an automatic backup is running or due within minutes".to_owned(),
-            ),
-            (Verdict::Missing, None) => (
-                "missing",
-                "the cluster has data and no automatic backup".to_owned(),
-            ),
-            (Verdict::Missing, Some(age)) => (
-                "missing",
-                format!("the cluster has no recent automatic backup: the newest began {age} ago"),
-            ),
+                    .to_owned()
+            }
+            (Verdict::Off, _) => "automatic backups are off; `backup_dir` turns them on".to_owned(),
+            (Verdict::Empty, _) => "the cluster has no data to back up yet".to_owned(),
+            (Verdict::Recent, age) => {
+                let age = age.unwrap_or_default();
+                format!("the newest automatic backup began {age} ago")
+            }
+            (Verdict::Pending, _) => {
+                "an automatic backup is running or due within minutes".to_owned()
+            }
+            (Verdict::Missing, None) => "the cluster has data and no automatic backup".to_owned(),
+            (Verdict::Missing, Some(age)) => {
+                format!("the cluster has no recent automatic backup: the newest began {age} ago")
+            }
         };
         CoverageView {
-            state: state.to_owned(),
+            state,
             newest: survey.newest_ms.map(time::rfc3339),
             text,
         }

@@ -326,7 +326,9 @@ async fn list(client: &Client, queue: &str, listing: Listing<'_>, as_json: bool)
             .cause
             .map(|cause| format!(": {cause}"))
             .or(job.until.map(|until| format!(" until {until}")));
-        let state = job.state.map(|state| state + &detail.unwrap_or_default());
+        let state = job
+            .state
+            .map(|state| format!("{state}{}", detail.unwrap_or_default()));
         let tries = format!("{} of {}", job.nth_try, job.tries);
         [
             job.id,

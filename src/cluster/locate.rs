@@ -6,7 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::ring::{Ring, phase_of};
+use crate::ring::{PartitionPhase, Ring, phase_of};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::{schema, time};
 use ringfort_proto::cluster::ring::numbers::BucketNumbers;
@@ -34,8 +34,7 @@ pub struct KeyLocation {
     pub epoch: u64,
     /// `settled`; `both` while writes also go to the new owners; `read_next` once reads have moved
     /// to them.
-    #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
-    pub phase: String,
+    pub phase: PartitionPhase,
     /// The owners in order of preference, current ones before future ones.
     pub owners: Vec<OwnerView>,
 }
@@ -84,7 +83,7 @@ impl Ring {
             hash: format!("{:016x}", partition::position_of(bucket.id, key.as_bytes())),
             partition: index_key.partition(),
             epoch: assignment.epoch,
-            phase: phase_of(assignment).to_owned(),
+            phase: phase_of(assignment),
             owners: join_all(owners).await,
         })
     }

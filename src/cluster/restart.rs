@@ -14,7 +14,6 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_proto::message::Request;
-use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::{is_synced, margin};
@@ -46,10 +45,6 @@ pub struct Restarts {
     switch: watch::Sender<bool>,
 }
 
-fn conflict_error(why: impl Into<String>) -> NodeError {
-    Reason::Conflict.because(why).into()
-}
-
 impl Restarts {
     pub fn new(runtime: &Runtime, switch: watch::Sender<bool>) -> Self {
         Self {
@@ -72,7 +67,8 @@ impl Restarts {
         self.claim_restart(caller, node, format!("asks machine `{name}` to restart"))
             .await?;
 
-        let refused = |why: &dyn Display| conflict_error(format!("{name} does not restart: {why}"));
+        let refused =
+            |why: &dyn Display| NodeError::conflict(format!("{name} does not restart: {why}"));
         if node == self.cluster.who.node {
             return self
                 .restart_on_request()
@@ -103,7 +99,7 @@ impl Restarts {
                 return Ok(());
             }
         }
-        Err(conflict_error(
+        Err(NodeError::conflict(
             "another machine is restarting; try again when it is back",
         ))
     }
@@ -190,7 +186,7 @@ impl Restarts {
         if let Some(rollout) = &state.update.rollout
             && !rollout.is_complete(&state.members)
         {
-            return Err(conflict_error(
+            return Err(NodeError::conflict(
                 "an update is under way; let it finish, or go back",
             ));
         }
@@ -214,13 +210,13 @@ impl Restarts {
             .filter_map(|id| Some(state.member(*id)?.name.as_str()))
             .collect();
         if !down.is_empty() {
-            return Err(conflict_error(format!(
+            return Err(NodeError::conflict(format!(
                 "requests would fail without {name}; bring {} back first",
                 down.join(", ")
             )));
         }
         if !is_synced(state) {
-            return Err(conflict_error(format!(
+            return Err(NodeError::conflict(format!(
                 "requests would fail without {name}; wait until all data is copied"
             )));
         }

@@ -102,6 +102,22 @@ pub struct PauseView {
     pub until: String,
 }
 
+ringfort_base::api_enum! {
+    pub enum PartitionPhase {
+        Settled = "settled",
+        Both = "both",
+        ReadNext = "read_next",
+    }
+}
+
+ringfort_base::api_enum! {
+    pub enum ReplicaHealth {
+        Whole = "whole",
+        Below = "below",
+        Lost = "lost",
+    }
+}
+
 /// Numbers of partitions by phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Phases {
@@ -133,15 +149,12 @@ pub struct PartitionView {
     pub epoch: u64,
     /// `settled` outside a transition; `both` while writes also go to the new owners; `read_next`
     /// once reads have moved to them.
-    #[schemars(transform = schema::one_of(&["settled", "both", "read_next"]))]
-    pub phase: String,
+    pub phase: PartitionPhase,
     /// The health for strict buckets, whose reads return every acknowledged write: `whole`, `below`
     /// or `lost`; null if there is no such bucket.
-    #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
-    pub strict: Option<String>,
+    pub strict: Option<ReplicaHealth>,
     /// The health for weak buckets, with the same values.
-    #[schemars(transform = schema::one_of(&["whole", "below", "lost"]))]
-    pub weak: Option<String>,
+    pub weak: Option<ReplicaHealth>,
     pub now: ListView,
     pub next: Option<ListView>,
 }
@@ -246,14 +259,12 @@ impl Ring {
         let partition_view =
             |((id, assignment), health): ((PartitionId, &Assignment), &PartitionHealth)| {
                 let next = assignment.next.as_ref().map(|next| list_view(&next.list));
-                let strict = health.strict.map(health_name);
-                let weak = health.weak.map(health_name);
                 PartitionView {
                     id,
                     epoch: assignment.epoch,
-                    phase: phase_of(assignment).to_owned(),
-                    strict: strict.map(str::to_owned),
-                    weak: weak.map(str::to_owned),
+                    phase: phase_of(assignment),
+                    strict: health.strict.map(Into::into),
+                    weak: health.weak.map(Into::into),
                     now: list_view(&assignment.now),
                     next,
                 }
@@ -372,11 +383,13 @@ impl Subsystem for Ring {
     }
 }
 
-fn health_name(health: Health) -> &'static str {
-    match health {
-        Health::Whole => "whole",
-        Health::Below => "below",
-        Health::Lost => "lost",
+impl From<Health> for ReplicaHealth {
+    fn from(health: Health) -> Self {
+        match health {
+            Health::Whole => Self::Whole,
+            Health::Below => Self::Below,
+            Health::Lost => Self::Lost,
+        }
     }
 }
 
@@ -395,11 +408,11 @@ fn count_health(all: impl Iterator<Item = Option<Health>>) -> Option<HealthCount
     any.then_some(counts)
 }
 
-pub(crate) fn phase_of(assignment: &Assignment) -> &'static str {
+pub(crate) fn phase_of(assignment: &Assignment) -> PartitionPhase {
     match &assignment.next {
-        None => "settled",
-        Some(next) if next.reads.is_none() => "both",
-        Some(_) => "read_next",
+        None => PartitionPhase::Settled,
+        Some(next) if next.reads.is_none() => PartitionPhase::Both,
+        Some(_) => PartitionPhase::ReadNext,
     }
 }
 

@@ -17,6 +17,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::plan::{Margins, PlansView};
+use ringfort_cluster::ring::PartitionPhase;
 use ringfort_cluster::ring::{HealthCounts, PartitionView, RingView, ShareView, TransferView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;

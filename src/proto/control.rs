@@ -217,7 +217,7 @@ impl std::fmt::Debug for ClusterIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "Birth {{ cluster: {}, node: {}, at_ms: {} }}",
+            "ClusterIdentity {{ cluster: {}, node: {}, at_ms: {} }}",
             self.cluster, self.node, self.at_ms
         )
     }

@@ -11,28 +11,28 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use ringfort_base::{codec, schema, time};
+use ringfort_base::{codec, time};
 use ringfort_store::identity::{IdentityError, replacement, server};
 
 /// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be
 /// a manual process.
 const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The origin of a certificate that the cluster's authority has issued.
-pub const OWN: &str = "own";
-
-/// The origin of a customer's certificate in the file `tls_cert`.
-pub const FILE: &str = "file";
-
-/// The origin of a certificate that the customer has uploaded.
-pub const UPLOADED: &str = "uploaded";
+ringfort_base::api_enum! {
+    pub enum CertificateOrigin {
+        /// The cluster's authority has issued it.
+        Own = "own",
+        /// A customer's certificate in the file `tls_cert`.
+        File = "file",
+        Uploaded = "uploaded",
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Certificate")]
 pub struct CertificateView {
     /// `own` if the cluster's authority has issued it. A customer's own is `file` or `uploaded`.
-    #[schemars(transform = schema::one_of(&["own", "file", "uploaded"]))]
-    pub origin: String,
+    pub origin: CertificateOrigin,
     /// The names and addresses that it is issued for.
     pub names: Vec<String>,
     pub issuer: String,
@@ -46,7 +46,7 @@ pub struct CertificateView {
 
 impl CertificateView {
     pub fn is_own(&self) -> bool {
-        self.origin == OWN
+        self.origin == CertificateOrigin::Own
     }
 
     /// A warning if a customer's certificate expires soon. The cluster renews its own certificates
@@ -63,15 +63,16 @@ impl CertificateView {
             return None;
         }
 
-        let (which, to_do) = match self.origin.as_str() {
-            UPLOADED => (
+        let (which, to_do) = if self.origin == CertificateOrigin::Uploaded {
+            (
                 "uploaded certificate",
                 "upload a new one under Settings, Certificates",
-            ),
-            _ => (
+            )
+        } else {
+            (
                 "certificate in tls_cert",
                 "replace the files and run `ringfort config reload`",
-            ),
+            )
         };
         let until = time::rfc3339(self.not_after_ms);
 

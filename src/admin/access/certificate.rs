@@ -27,7 +27,7 @@ use ringfort_proto::access::certificate;
 use ringfort_proto::access::certificate::Facts;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::certificate::{
-    CertificateView, CurrentAuthority, FILE, OWN, UPLOADED, fingerprint,
+    CertificateOrigin, CertificateView, CurrentAuthority, fingerprint,
 };
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::disk::DataDisk;
@@ -184,7 +184,7 @@ impl Certificates {
     /// Parses a certificate with its key. Returns `None` unless the current authority has signed it
     /// and it is valid at `now_ms`.
     fn parse_issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
-        let server_cert = parse(pem, pem, OWN).ok()?;
+        let server_cert = parse(pem, pem, CertificateOrigin::Own).ok()?;
 
         let mut roots = RootCertStore::empty();
         roots
@@ -219,7 +219,7 @@ pub fn for_stopped_node(data: &Path, files: Option<&Files>) -> Option<ServerCert
     });
     given.or_else(|| {
         let pem = server::read(&data.join("identity")).ok()??;
-        parse(&pem, &pem, OWN).ok()
+        parse(&pem, &pem, CertificateOrigin::Own).ok()
     })
 }
 
@@ -262,9 +262,9 @@ pub fn load_customer_ignoring_dates(files: &Files) -> Result<ServerCertificate, 
     let certificate = file::read(&files.certificate, PEM_BYTES_MAX, Privacy::Public)?;
     let key = file::read(&files.key, PEM_BYTES_MAX, Privacy::Secret)?;
     let origin = if uploaded::is_uploaded(files) {
-        UPLOADED
+        CertificateOrigin::Uploaded
     } else {
-        FILE
+        CertificateOrigin::File
     };
 
     parse(&certificate, &key, origin).map_err(|unfit| {
@@ -291,7 +291,7 @@ enum InvalidFile {
 fn parse(
     certificate: &[u8],
     key: &[u8],
-    origin: &'static str,
+    origin: CertificateOrigin,
 ) -> Result<ServerCertificate, InvalidFile> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(certificate)
         .collect::<Result<_, _>>()
@@ -314,7 +314,7 @@ fn parse(
     let mut seen = BTreeSet::new();
     names.retain(|name| seen.insert(name.clone()));
     let view = CertificateView {
-        origin: origin.to_owned(),
+        origin,
         names,
         issuer,
         not_before_ms,

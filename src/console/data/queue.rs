@@ -16,6 +16,7 @@ use crate::{data, page, show};
 use ringfort_base::search::Phrase;
 use ringfort_diagnostics::history::series::Range;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
+use ringfort_features::queues::view::{DeathCause, JobState};
 use ringfort_features::queues::view::{JobView, QueueView, guess_content_type};
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
@@ -179,12 +180,12 @@ impl QueuePage {
     }
 
     pub(crate) fn state_label(job: &JobView) -> &'static str {
-        match job.cause.as_deref().or(job.state.as_deref()) {
-            Some("ready") => "Ready",
-            Some("running") => "Running",
-            Some("delayed") => "Delayed",
-            Some("expired") => "Dead: its time to live passed",
-            Some("abandoned") => "Dead: its worker did not report",
+        match (&job.cause, &job.state) {
+            (None, Some(JobState::Ready)) => "Ready",
+            (None, Some(JobState::Running)) => "Running",
+            (None, Some(JobState::Delayed)) => "Delayed",
+            (Some(DeathCause::Expired), _) => "Dead: its time to live passed",
+            (Some(DeathCause::Abandoned), _) => "Dead: its worker did not report",
             _ => "Dead: it failed",
         }
     }

@@ -12,6 +12,7 @@ use std::fmt::Write as _;
 use crate::show;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
+use ringfort_cluster::ring::ReplicaHealth;
 use ringfort_cluster::ring::{PartitionView, RingView};
 use ringfort_proto::cluster::ring::health::Health;
 
@@ -173,13 +174,14 @@ fn marks(partitions: &[&PartitionView]) -> Vec<Arc> {
 
 /// Returns the worst health of a partition over all buckets.
 pub fn worst_health(partition: &PartitionView) -> Health {
-    // The view is a document of the API, and names each health.
-    let parse = |name: Option<&str>| match name {
-        Some("lost") => Health::Lost,
-        Some("below") => Health::Below,
-        Some(_) | None => Health::Whole,
-    };
-    parse(partition.strict.as_deref()).max(parse(partition.weak.as_deref()))
+    let has = |health| [&partition.strict, &partition.weak].contains(&&Some(health));
+    if has(ReplicaHealth::Lost) {
+        Health::Lost
+    } else if has(ReplicaHealth::Below) {
+        Health::Below
+    } else {
+        Health::Whole
+    }
 }
 
 fn wedges(partitions: &[&PartitionView], names: &BTreeMap<NodeId, String>) -> Vec<Wedge> {

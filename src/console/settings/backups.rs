@@ -7,7 +7,7 @@ use crate::form::Form;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use ringfort_backup::coverage::CoverageView;
+use ringfort_backup::coverage::{CoverageView, Verdict};
 use ringfort_backup::view::MachineBackups;
 
 use super::shared::{SaveResult, SettingsForms};
@@ -89,10 +89,10 @@ impl BackupsPage {
     }
 
     fn coverage_kind(&self) -> &'static str {
-        match self.coverage.state.as_str() {
-            "recent" => "ok",
-            "off" | "missing" => "warn",
-            _ => "info",
+        match self.coverage.state {
+            Verdict::Recent => "ok",
+            Verdict::Off | Verdict::Missing => "warn",
+            Verdict::Empty | Verdict::Pending => "info",
         }
     }
 

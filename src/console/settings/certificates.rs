@@ -16,7 +16,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::trust::Step;
-use ringfort_runtime::certificate::{CertificateView, FILE, UPLOADED};
+use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 
 pub const PATH: &str = "/settings/certificates";
 pub const REMOVE: &str = "/settings/certificates/remove";

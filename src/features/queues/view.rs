@@ -15,6 +15,23 @@ use ringfort_proto::queue::request::Counts;
 use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
 use ringfort_proto::queue::step::LeasedJob;
 
+ringfort_base::api_enum! {
+    pub enum JobState {
+        Ready = "ready",
+        Running = "running",
+        Delayed = "delayed",
+        Dead = "dead",
+    }
+}
+
+ringfort_base::api_enum! {
+    pub enum DeathCause {
+        Expired = "expired",
+        Failed = "failed",
+        Abandoned = "abandoned",
+    }
+}
+
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "JobPut")]
 pub struct PutJobResponse {
@@ -46,7 +63,7 @@ pub struct JobView {
     pub expires_at: Option<String>,
     /// Only in lists: `ready`, `running`, `delayed` or `dead`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub state: Option<String>,
+    pub state: Option<JobState>,
     /// The end of the job's delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
@@ -56,7 +73,7 @@ pub struct JobView {
     pub died_at: Option<String>,
     /// Why the job died: `expired`, `failed` or `abandoned`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
+    pub cause: Option<DeathCause>,
     /// The last error that a worker reported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -177,16 +194,16 @@ impl JobView {
 
     /// The view of a job in a list. `state` is `None` for a dead job.
     pub(super) fn from_stored(key: &str, job: Job, state: Option<State>) -> Self {
-        let state_name = match state {
-            Some(State::Ready) => "ready",
-            Some(State::Running) => "running",
-            Some(State::Delayed) => "delayed",
-            None => "dead",
+        let shown_state = match state {
+            Some(State::Ready) => JobState::Ready,
+            Some(State::Running) => JobState::Running,
+            Some(State::Delayed) => JobState::Delayed,
+            None => JobState::Dead,
         };
         let cause = job.death.map(|death| match death.cause {
-            Cause::Expired => "expired",
-            Cause::Failed => "failed",
-            Cause::Abandoned => "abandoned",
+            Cause::Expired => DeathCause::Expired,
+            Cause::Failed => DeathCause::Failed,
+            Cause::Abandoned => DeathCause::Abandoned,
         });
         let wait = if state == Some(State::Ready) {
             None
@@ -199,10 +216,10 @@ impl JobView {
             tries: job.tries,
             put_at: time::rfc3339(job.put),
             expires_at: job.expires_ms().map(time::rfc3339),
-            state: Some(state_name.to_owned()),
+            state: Some(shown_state),
             until: wait.map(Span::end).map(time::rfc3339),
             died_at: job.death.map(|death| time::rfc3339(death.at)),
-            cause: cause.map(str::to_owned),
+            cause,
             error: job.error,
             device: job.device,
             ..Self::new(

@@ -42,24 +42,50 @@ struct Scale {
     before_min: usize,
 }
 
-const fn scale(tier: usize, slots_per_point: usize, after_min: usize, before_min: usize) -> Scale {
-    Scale {
-        tier,
-        slots_per_point,
-        after_min,
-        before_min,
-    }
-}
-
 const SCALES: [Scale; 7] = [
-    scale(0, 1, 9, 3),
-    scale(0, 3, 3, 3),
-    scale(0, 6, 3, 3),
-    scale(1, 1, 3, 4),
-    scale(1, 6, 3, 4),
-    scale(2, 1, 3, 24),
+    Scale {
+        tier: 0,
+        slots_per_point: 1,
+        after_min: 9,
+        before_min: 3,
+    },
+    Scale {
+        tier: 0,
+        slots_per_point: 3,
+        after_min: 3,
+        before_min: 3,
+    },
+    Scale {
+        tier: 0,
+        slots_per_point: 6,
+        after_min: 3,
+        before_min: 3,
+    },
+    Scale {
+        tier: 1,
+        slots_per_point: 1,
+        after_min: 3,
+        before_min: 4,
+    },
+    Scale {
+        tier: 1,
+        slots_per_point: 6,
+        after_min: 3,
+        before_min: 4,
+    },
+    Scale {
+        tier: 2,
+        slots_per_point: 1,
+        after_min: 3,
+        before_min: 24,
+    },
     // With daily points a shift must last three days, so that a weekend does not count as one.
-    scale(2, 24, 3, 2),
+    Scale {
+        tier: 2,
+        slots_per_point: 24,
+        after_min: 3,
+        before_min: 2,
+    },
 ];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

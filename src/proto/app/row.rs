@@ -10,6 +10,7 @@ use super::archive::ArchiveRef;
 use super::put_order::Commit;
 use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
+use ringfort_base::backoff;
 
 /// The index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
@@ -263,8 +264,8 @@ impl Row {
             DELIVERY_BACKOFF_MS_MAX
         };
         let retry_at = self.failure.as_ref().map_or(0, |failure| {
-            let backoff_ms = FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10);
-            failure.at.min(now_ms) + backoff_ms.min(pause_ms_max)
+            let doublings = failure.tries.saturating_sub(1).min(10);
+            failure.at.min(now_ms) + backoff::doubled_ms(FIRST_BACKOFF_MS, doublings, pause_ms_max)
         });
 
         let due = [self.wake_at, deliver_at, forget_at]

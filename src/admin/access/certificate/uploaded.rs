@@ -13,7 +13,7 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::certificate::{CertificateView, UPLOADED};
+use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -90,14 +90,14 @@ impl Uploads {
             .now()
             .certificate
             .as_ref()
-            .map(|server_cert| server_cert.origin.as_str())
+            .map(|server_cert| &server_cert.origin)
         {
             None => {
                 return Err(NodeError::conflict(
                     "this machine does not listen for HTTPS",
                 ));
             }
-            Some(super::FILE) => {
+            Some(CertificateOrigin::File) => {
                 return Err(NodeError::conflict(
                     "`tls_cert` in this machine's file wins over an upload",
                 ));
@@ -182,7 +182,7 @@ fn validate(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView),
         return Err(UploadError::TooLarge);
     }
 
-    let server_cert = parse(pem.as_bytes(), pem.as_bytes(), UPLOADED)?;
+    let server_cert = parse(pem.as_bytes(), pem.as_bytes(), CertificateOrigin::Uploaded)?;
 
     let CertificateView {
         not_before_ms,
