@@ -325,7 +325,7 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
 fn exit_on_journal_failure() -> OnPoison {
     Box::new(|error| {
         let error = format!("{error}{}", remedy_suffix(error));
-        tracing::error!(%error, "the journal failed; the process ends and starts anew");
+        tracing::error!(%error, "the journal failed; the process exits and restarts");
         last_words::last_words(&format!("its journal failed: {error}"));
         exit::die(Exit::Io);
     })

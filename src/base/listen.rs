@@ -32,7 +32,7 @@ impl fmt::Display for Listen {
 pub enum ParseListenError {
     #[error("`{url}` is not of the form https://0.0.0.0:7480 or http://127.0.0.1:7480")]
     Malformed { url: String },
-    #[error("`{url}` does not say how it is spoken to; write {}", suggest_urls(.address))]
+    #[error("`{url}` has no scheme; write {}", suggest_urls(.address))]
     NoScheme { url: String, address: SocketAddr },
     #[error(
         "`{url}` is not an address with a port ({source}); write https://0.0.0.0:7480 or http://127.0.0.1:7480"

@@ -206,7 +206,7 @@ fn print(pem: &str, only_fingerprint: bool, as_json: bool) -> Done {
 async fn fetch(arguments: &FetchArguments, global: &Global) -> Done {
     let trust = Trust::fingerprint(arguments.fingerprint.first().map_or("", String::as_str))?;
     let url = connect::explicit_url(global)?.ok_or_else(|| {
-        Failure::usage("say from where: `--url https://HOST:7480`; nothing was sent")
+        Failure::usage("name the node: `--url https://HOST:7480`; nothing was sent")
     })?;
     let target = Target::parse(&url)?;
     if !matches!(target, Target::Tls(..)) {

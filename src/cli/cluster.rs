@@ -258,7 +258,7 @@ async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
 
     if !as_json {
         output::note(
-            "all of them are called there now, and tell the rest; `ringfort members` shows who is up",
+            "all of them are contacted there now, and inform the rest; `ringfort members` shows who is up",
         );
     }
     Ok(())

@@ -108,7 +108,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
 
             for SilentNode { node, reason } in unheard {
                 output::note(format_args!(
-                    "machine {node} did not tell all ({reason}); what only it keeps is missing"
+                    "machine {node} sent an incomplete list ({reason}); what only it keeps is missing"
                 ));
             }
             for file in damaged {

@@ -186,7 +186,7 @@ fn show(view: RescueView) {
         )
     });
     output::section("Crash reports, the newest first", crashes);
-    output::section("What it said last", view.log);
+    output::section("Its last log lines", view.log);
 }
 
 fn format_step(description: &str, command: &str) -> String {

@@ -68,14 +68,14 @@ impl Membership {
 
         loop {
             if declaration.refresh_addresses(&self.addresses.shared()) {
-                tracing::info!(addresses = ?declaration.addresses, "this machine has other addresses now; the other nodes are told");
+                tracing::info!(addresses = ?declaration.addresses, "this machine has other addresses now; it announces them to the other nodes");
                 self.record_announced_addresses(&declaration);
             }
 
             self.notify_one_way_peers(&declaration);
             let proposed = self.propose_changes(&mut declaration).await;
             if let Err(error) = &proposed {
-                tracing::debug!(%error, "what this node is could not be told yet");
+                tracing::debug!(%error, "this node could not announce itself yet");
                 self.broadcast_addresses(&declaration);
             }
 

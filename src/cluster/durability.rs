@@ -322,7 +322,7 @@ impl Durability {
             .change_memory(move |known| known.others.keep(|node| !state.is_gone(node)))
             .await
         {
-            tracing::warn!(%error, "what is remembered of the others could not be noted");
+            tracing::warn!(%error, "the peers' journal positions could not be saved");
             worker::record_error(&error);
         }
     }
@@ -348,9 +348,9 @@ impl Durability {
         change: impl FnOnce(&mut DurabilityState) + Send + 'static,
     ) -> Result<(), NodeError> {
         let this = self.clone();
-        worker::block("noting what is remembered", move || {
+        worker::block("saving the journal positions", move || {
             let changed = this.cluster.memory.change(change);
-            changed.map_err(NodeError::io("noting what is remembered of the journals"))
+            changed.map_err(NodeError::io("saving the journal positions"))
         })
         .await
     }

@@ -268,7 +268,7 @@ impl HandoffDriver {
     async fn tick(&mut self, handoff: &Arc<Handoff>) {
         let view = handoff.control.view();
         if let Err(error) = record_adopted_layout(handoff, &view).await {
-            tracing::warn!(%error, "this node's part in the ring could not be noted; nothing is said of it");
+            tracing::warn!(%error, "this node's ring state could not be saved, so it is not reported");
             worker::record_error(&error);
             return;
         }
@@ -430,7 +430,7 @@ impl HandoffDriver {
                 synced,
             });
             if let Err(error) = handoff.control.group.propose(command).await {
-                tracing::debug!(%error, "a report was not taken; it is said again");
+                tracing::debug!(%error, "a report was not accepted, and will be resent");
                 tokio::time::sleep(REPORT_AGAIN).await;
             }
         }));

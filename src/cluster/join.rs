@@ -152,7 +152,7 @@ pub fn forget_join_request(dir: &Path) {
     if let Err(error) = std::fs::remove_file(dir.join(NONCE_FILE))
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "what this machine knocked with could not be removed");
+        tracing::warn!(%error, "the files of this machine's join request could not be removed");
     }
 }
 

@@ -290,11 +290,11 @@ mod tests {
         );
         assert_eq!(
             super::describe_down(Reason::RestartedNot, at),
-            "said that it restarts and has not come back; the last news of it came at 2026-11-29T18:00:00Z"
+            "announced a restart and has not come back; the last news of it came at 2026-11-29T18:00:00Z"
         );
         assert_eq!(
             super::describe_down(Reason::Restarts, None),
-            "said that it restarts"
+            "announced a restart"
         );
     }
 }

@@ -149,7 +149,7 @@ impl Reach {
             && why.kind == Kind::NoAnswer
         {
             why.kind = Kind::Mute;
-            why.text += "; before, it took connections and said nothing, so its queue of them is likely full";
+            why.text += "; before, it accepted connections and sent nothing, so its queue of them is likely full";
         }
 
         broken.insert(

@@ -309,7 +309,7 @@ impl Membership {
             None => (
                 Liveness::Down,
                 time::rfc3339(member.admitted_ms),
-                "it was not heard yet".to_owned(),
+                "there was no contact with it yet".to_owned(),
             ),
         };
 

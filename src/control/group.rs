@@ -155,7 +155,7 @@ fn exit_after_task_failure(name: &'static str, why: &str) {
     tracing::error!(
         task = name,
         why,
-        "task {name} failed, and nobody is elected without it; the process ends and starts anew"
+        "task {name} failed, and nobody is elected without it; the process exits and restarts"
     );
     exit::die(Exit::Internal)
 }

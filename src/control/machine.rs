@@ -290,7 +290,7 @@ impl Machine {
         if received.last != meta.last_log_id.map(Into::into)
             || received.membership != MembershipEntry::from(&meta.last_membership)
         {
-            return Err(write_error("it is not what its leader said of it"));
+            return Err(write_error("it does not match its leader's description"));
         }
 
         if let Some(format) = &received.state.sections.format {

@@ -19,7 +19,7 @@ pub(crate) const CONTROL_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 const VERSION: u8 = 2;
 /// The codec context of a request. It differs from that of a response, so that neither decodes as
 /// the other.
-pub const REQUEST_CONTEXT: &[u8] = b"control question";
+pub const REQUEST_CONTEXT: &[u8] = b"control request";
 pub const RESPONSE_CONTEXT: &[u8] = b"control answer";
 
 /// A request as it is sent over the lane.

@@ -177,7 +177,7 @@ impl Reloader {
     fn reload(&mut self) -> Result<Reloaded, ApplyError> {
         let done = block_in_place(|| self.try_reload());
         match &done {
-            Ok(done) => tracing::info!(?done, "the configuration was read anew"),
+            Ok(done) => tracing::info!(?done, "the configuration was reloaded"),
             Err(error) => {
                 tracing::error!(
                     "the configuration was not taken: {error}; what ran before runs on"

@@ -172,12 +172,12 @@ impl CrashReports {
 
         let data = self.disk.dir().to_owned();
         let to_write = list.clone();
-        let writing = worker::block_io("noting peers", move || to_write.write(&data));
+        let writing = worker::block_io("saving the peer list", move || to_write.write(&data));
 
         match writing.await {
             Ok(()) => *written = Some(list),
             Err(error) => {
-                tracing::warn!(%error, "whom to tell of a crash could not be written down")
+                tracing::warn!(%error, "the list of peers for crash reports could not be saved")
             }
         }
     }

@@ -303,7 +303,7 @@ impl Worker<Option<Observed>> for EventWatcher {
         let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
         let repaired = observed.as_mut().and_then(|it| it.repairs.end());
         let mut events = Vec::from_iter(repaired.map(|it| Event::repaired(node, name, it)));
-        let text = format!("machine `{name}` stops, as it was told");
+        let text = format!("machine `{name}` stops on request");
         events.push(Event::of_node(Kind::NodeStopped, node, text));
         self.timeline.record_events(events);
     }

@@ -178,7 +178,7 @@ impl DiskMonitor {
                     // not check them.
                     tracing::error!(
                         reason = failure.reason,
-                        "the index found no room; the process starts anew"
+                        "the index found no room; the process restarts"
                     );
                     // Skip `last_words`: there is room, so the node would accept writes while it
                     // sends them.
@@ -187,7 +187,7 @@ impl DiskMonitor {
                 exit_for_check(&index, &failure.reason);
             }
         } else if progress.busy_for() > INDEX_STALL_EXIT {
-            tracing::error!("the index has made no progress for a minute; the process starts anew");
+            tracing::error!("the index has made no progress for a minute; the process restarts");
             last_words::last_words("its index made no progress for a minute");
             exit::die(Exit::TryAgain);
         }
@@ -199,7 +199,7 @@ impl DiskMonitor {
 fn exit_for_check(index: &Path, reason: &str) {
     tracing::error!(
         reason,
-        "the index failed; the process starts anew and checks it"
+        "the index failed; the process restarts and checks it"
     );
     if let Err(error) = directory::request_check(index, reason) {
         tracing::error!(%error, "the request for a check could not be recorded");

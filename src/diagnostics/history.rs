@@ -43,7 +43,7 @@ impl<T: Stored> HistoryFile<T> {
             Ok(history) => history,
             Err(error) if error.kind() == io::ErrorKind::NotFound => T::default(),
             Err(error) => {
-                tracing::info!(%error, name, "a history is unreadable, and starts anew");
+                tracing::info!(%error, name, "a history is unreadable, and is reset");
                 T::default()
             }
         };

@@ -214,11 +214,11 @@ impl Introspection {
             )
             .await?
         else {
-            return Err("it does not say so; it may be of another release");
+            return Err("it sent no report; it may run another release");
         };
 
         if json.len() > INSIDE_BYTES_MAX {
-            return Err("it says more than there is to say");
+            return Err("its report is too large");
         }
         let inside =
             serde_json::from_slice(&json).map_err(|_invalid| "its answer is not understood")?;

@@ -211,7 +211,7 @@ impl LogSearch {
                     silent: None,
                 };
             }
-            Ok(_) => "it cannot say now",
+            Ok(_) => "it cannot respond now",
             Err(reason) => reason,
         };
 

@@ -92,7 +92,7 @@ pub enum LevelError {
     #[error("a level is changed for 1 s to {} h; nothing was changed", LOG_LEVEL_FOR_MAX.as_secs() / 3600)]
     InvalidDuration,
     #[error(
-        "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or set one of those anew"
+        "{LOG_LEVELS_MAX} levels are changed already; wait until one of them ends, or change one of those"
     )]
     TooMany,
 }

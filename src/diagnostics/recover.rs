@@ -284,7 +284,7 @@ fn survey(
         // A node that was up a moment ago may only be restarting.
         Some(PeerResponse::Silent(why) | PeerResponse::Untrusted(why)) => match last_seen.get(node)
         {
-            Some(at) => format!("not reached: {why}; it last said something at {at}"),
+            Some(at) => format!("not reached: {why}; its last message came at {at}"),
             None => format!("not reached: {why}"),
         },
         Some(PeerResponse::Later | PeerResponse::Removed(_)) | None => "not reached".to_owned(),
@@ -355,7 +355,7 @@ fn describe_losses(survivor: &SurvivorState, lost: &BTreeSet<NodeId>) -> Vec<Str
         .count();
 
     let mut given_up = vec![format!(
-        "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not hear of; the \
+        "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not receive; the \
          last one it knows is of {last}"
     )];
     if !lost.is_empty() {

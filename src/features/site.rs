@@ -135,5 +135,5 @@ fn failed(why: impl Into<String>) -> NodeError {
 }
 
 fn unexpected() -> NodeError {
-    failed("the other site's answer does not fit the question")
+    failed("the other site's response does not fit the request")
 }

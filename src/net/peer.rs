@@ -164,7 +164,7 @@ pub enum CallError {
     #[error("no answer in time")]
     TimedOut,
     /// The peer's handler failed. The outcome is unknown.
-    #[error("the node failed over the question")]
+    #[error("the node failed while it handled the request")]
     Failed,
 }
 

@@ -130,7 +130,7 @@ fn exit_after_failure(name: &'static str, why: &str) {
     tracing::error!(
         task = name,
         why,
-        "task {name} failed, and no other node is reached without it; the process ends and starts anew"
+        "task {name} failed, and no other node is reached without it; the process exits and restarts"
     );
     exit::die(Exit::Internal)
 }

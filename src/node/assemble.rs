@@ -260,7 +260,7 @@ pub(crate) fn assemble(
 
     let durability =
         Durability::open(runtime, opened, &identity).map_err(|source| NodeOpenError::Io {
-            doing: "noting how this node stands",
+            doing: "saving this node's standing",
             source,
         })?;
     let durability = Arc::new(durability);

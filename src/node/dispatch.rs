@@ -113,7 +113,7 @@ impl Node {
                 (partition, floor, self.dispatch(from, frame).await)
             }
             Err(error) => {
-                tracing::debug!(%from, %error, "a question of another node is not understood");
+                tracing::debug!(%from, %error, "a request of another node is not understood");
                 (None, 0, Response::Refused(Why::NotYet))
             }
         };

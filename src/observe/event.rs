@@ -526,7 +526,7 @@ fn layout_events(previous: LayoutSnapshot, current: LayoutSnapshot, events: &mut
         read_next,
     } = current;
     if previous.planned != planned {
-        let text = format!("data is distributed anew, in layout version {planned}");
+        let text = format!("data is redistributed, in layout version {planned}");
         events.push(Event {
             epoch: planned,
             ..Event::of_cluster(Kind::LayoutCommitted, text)

@@ -49,7 +49,7 @@ pub enum Refused {
          machine"
     )]
     LastAdmin(String),
-    #[error("this cluster has not begun; nothing was changed; start its first node")]
+    #[error("this cluster has not been created yet; nothing was changed; start its first node")]
     NotBegun,
     /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot
     /// distinguish them.

@@ -268,7 +268,7 @@ impl Caller {
         if matches!(action, Action::Patch(patch) if patch.has_bound())
             && !self.may_at(Need::ReadValues, bucket, key)
         {
-            let why = "`least` and `most` need the right to read this key, because their answer tells of its value";
+            let why = "`least` and `most` need the right to read this key, because their response reveals its value";
             return Err(NodeError::Forbidden(format!("{why}; nothing was changed")));
         }
         Ok(())

@@ -386,7 +386,7 @@ impl Cluster {
     /// reported more before.
     pub fn note_durable_positions(&self, from: NodeId, reported: DurablePositions) {
         if let Some(refuted) = self.memory.record_report(from, reported) {
-            tracing::warn!(%from, "this node speaks of less than it had before; it is told");
+            tracing::warn!(%from, "this node reports an earlier journal position than before, and is notified");
             self.send_notice(from, &Notice::YouHad(refuted));
         }
     }
@@ -421,9 +421,9 @@ impl Cluster {
     ) -> Result<(), NodeError> {
         let this = Arc::clone(self);
         let _write_guard = self.marks_write_lock.lock().await;
-        worker::block("noting the part in the ring", move || {
+        worker::block("saving the ring state", move || {
             this.marks.change(change).map_err(|error| NodeError::Io {
-                doing: "noting this node's part in the ring",
+                doing: "saving this node's ring state",
                 source: std::io::Error::other(error),
             })
         })

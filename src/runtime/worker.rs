@@ -120,7 +120,7 @@ where
             stats.failed(&why);
             match restarts.failed(Uptime::now().as_millis()) {
                 Verdict::Again(pause) => {
-                    tracing::error!(task = name, why, "a task failed and is begun again");
+                    tracing::error!(task = name, why, "a task failed and is restarted");
                     tokio::time::sleep(pause).await;
                     stats.begun_again();
                 }
@@ -146,7 +146,7 @@ fn exit_process(name: &'static str, why: &str, what: &'static str) -> ! {
     tracing::error!(
         task = name,
         why,
-        "task {name} {what}; the process ends and starts anew"
+        "task {name} {what}; the process exits and restarts"
     );
     exit::die(Exit::Internal)
 }

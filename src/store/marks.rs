@@ -44,7 +44,7 @@ pub enum MarksError {
     #[error("{path}: {source}")]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{path} is damaged; start with `ringfort doctor --accept-loss`, which lets the node merge its part anew"
+        "{path} is damaged; start with `ringfort doctor --accept-loss`, which lets the node merge its partitions again"
     )]
     Damaged { path: PathBuf },
 }

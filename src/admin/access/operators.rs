@@ -47,7 +47,7 @@ impl IdentityFiles {
 
         let dir = self.disk.dir().join("identity");
         let to_write = current.clone();
-        let done = worker::block_io("noting operators", move || {
+        let done = worker::block_io("saving the operators", move || {
             // Skip an unchanged file, so that a start costs no write.
             if operators::read(&dir).ok().flatten().as_ref() == Some(&to_write) {
                 return Ok(());
@@ -59,7 +59,7 @@ impl IdentityFiles {
         match done.await {
             Ok(()) => *written = Some(current),
             Err(error) => {
-                tracing::warn!(%error, "who may sign in to the rescue console could not be written down");
+                tracing::warn!(%error, "the operators of the rescue console could not be saved");
                 worker::record_error(&error);
             }
         }

@@ -301,7 +301,7 @@ impl Tally {
         }
         if self.moved > 0 {
             sentences.push(format!(
-                "{} times a connection went to another node, as it was told to",
+                "{} times a connection went to another node, as the cluster requested",
                 self.moved
             ));
         }

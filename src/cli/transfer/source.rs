@@ -73,7 +73,7 @@ impl ImportFile {
             && !user_file::is_stream(path)
             && !sample.starts_with(ZIP_MAGIC)
         {
-            let advice = "its name does not tell its format; name it .csv or .ndjson, or give `ringfort import` --format";
+            let advice = "its name does not show its format; name it .csv or .ndjson, or give `ringfort import` --format";
             return Err(Failure::usage(format!("{}: {advice}", path.display())));
         }
 

@@ -389,7 +389,7 @@ impl DurabilityChecker {
             node: self.durability.cluster.who.node,
         });
         if let Err(error) = self.durability.control.group.propose(command).await {
-            tracing::debug!(%error, "that this node has lost what it had could not be said yet");
+            tracing::debug!(%error, "this node's data loss could not be reported yet");
         }
     }
 

@@ -236,7 +236,7 @@ impl Transfer {
             }
         });
         if let Err(error) = saved.await {
-            tracing::warn!(%partition, %error, "a merged partition could not be noted; it is merged again");
+            tracing::warn!(%partition, %error, "a merged partition could not be recorded; it is merged again");
         }
         LocalCopy::Some
     }

@@ -107,7 +107,7 @@ pub fn why(row: &NodeConvergence) -> String {
         ),
         Verdict::Silent => match row.said_s {
             Some(age_s) => format!("last heard {} ago", units::duration(age_s)),
-            None => "nothing heard yet".to_owned(),
+            None => "no report yet".to_owned(),
         },
     }
 }

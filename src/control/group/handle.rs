@@ -33,7 +33,7 @@ impl Group {
 
         let response = match frame {
             Some(frame) => self.0.dispatch(from, frame).await,
-            None => unable("this is no question of the control group that this release knows"),
+            None => unable("this release does not know this request of the control group"),
         };
 
         ResponseFrame {

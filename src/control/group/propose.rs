@@ -178,7 +178,9 @@ impl Inner {
         {
             Ok(Response::Proposed(proposed)) => proposed,
             Ok(Response::Unable(reason)) => Proposed::Unavailable(reason),
-            Ok(Response::Over) => unavailable("it went on without this node, which must join anew"),
+            Ok(Response::Over) => {
+                unavailable("it went on without this node, which must join again")
+            }
             Err(LaneError::NotSent) => Proposed::NotLeader,
             Ok(_) | Err(LaneError::NoAnswer) => Proposed::Unknown,
         }

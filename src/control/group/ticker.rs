@@ -192,7 +192,9 @@ fn tick_election_timer(group: &Arc<Inner>, members: &Members) {
 fn start_election(group: &Arc<Inner>) {
     let group = Arc::clone(group);
     spawn("election", async move {
-        tracing::info!("no leader of the control group is heard; this node stands for election");
+        tracing::info!(
+            "there is no contact with a leader of the control group; this node stands for election"
+        );
         group.raft.trigger().elect().await
     });
 }

@@ -115,7 +115,7 @@ pub(super) fn describe_last_alarms(codes: CodeSet) -> String {
     if phrases.is_empty() {
         String::new()
     } else {
-        format!(" It had said that it {}.", phrases.join(", that it "))
+        format!(" It had reported that it {}.", phrases.join(", that it "))
     }
 }
 
@@ -146,7 +146,8 @@ mod tests {
     fn last_alarms_of_a_vanished_node_are_described() {
         assert_eq!(describe_last_alarms(CodeSet::default()), "");
         let codes = CodeSet::from_iter([Code::SlowDisk, Code::DiskFull]);
-        let expected = " It had said that it has no room for new data, that it has a slow disk.";
+        let expected =
+            " It had reported that it has no room for new data, that it has a slow disk.";
         assert_eq!(describe_last_alarms(codes), expected);
     }
 }

@@ -176,7 +176,7 @@ impl Bundles {
         };
 
         let this = self.clone();
-        let doing = "noting who got a bundle";
+        let doing = "recording who got a bundle";
         let writing = worker::block_io(doing, move || {
             let _guard = this.history_lock.lock();
             this.may_have_unaudited.store(true, Ordering::Relaxed);

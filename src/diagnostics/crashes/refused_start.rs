@@ -44,11 +44,11 @@ pub async fn deliver_report(data: &Path, report: Report) {
         Ok(Err(error)) => {
             tracing::debug!(
                 reason = error.to_string(),
-                "others could not be told why this start is refused"
+                "the refused start could not be reported to the peers"
             );
         }
         Err(_elapsed) => {
-            tracing::debug!("others could not be told in time why this start is refused")
+            tracing::debug!("the refused start could not be reported to the peers in time")
         }
     }
 }

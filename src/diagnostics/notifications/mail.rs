@@ -456,7 +456,7 @@ impl Mailer {
 
     async fn save_ledger(&self, ledger: MailLedger) {
         let directory = self.outbox.directory.clone();
-        let doing = "noting what was mailed";
+        let doing = "recording what was mailed";
         let writing = move || ledger.write(&directory);
         if let Err(error) = worker::block_io(doing, writing).await {
             tracing::warn!(%error, "a mail may come again after a restart");

@@ -92,7 +92,7 @@ impl Marker {
         };
         let encoded = serde_json::to_vec(&content).map_err(std::io::Error::other);
         if let Err(error) = encoded.and_then(|bytes| data_dir::write_whole(&self.path, &bytes)) {
-            tracing::warn!(%error, "it cannot be noted that this node runs; if all of it is killed nobody will know");
+            tracing::warn!(%error, "the run marker cannot be written, so a kill of all processes would go unreported");
         }
         report
     }

@@ -56,7 +56,7 @@ impl Supervisor<'_> {
                 Ok(RescueExit::Stopped) => return Some(Exit::Ok.code()),
                 Ok(RescueExit::Retry) => return None,
                 Ok(RescueExit::Failed(status)) => {
-                    tracing::error!(%status, "the rescue console ended; it is begun again")
+                    tracing::error!(%status, "the rescue console exited, and is restarted")
                 }
                 Err(error) => {
                     tracing::error!(%error, "the rescue console could not be started; it is tried again")

@@ -94,7 +94,7 @@ impl WatchedWorker {
     pub(super) fn new(data: &Path) -> Self {
         let crash_buffer = flight::make();
         if let Err(error) = &crash_buffer {
-            tracing::warn!(%error, "no flight deck: if the worker fails its report will say little");
+            tracing::warn!(%error, "no crash buffer; a report of the worker's failure will lack details");
         }
 
         let stacks = StackBuffer::create();

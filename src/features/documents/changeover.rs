@@ -19,7 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 impl DocumentService {
     async fn save_served(&self, served: Served) -> Result<(), NodeError> {
-        const ACTIVITY: &str = "noting the versions of documents";
+        const ACTIVITY: &str = "saving the versions of documents";
         let dir = self.data_dir.clone();
         let write = move || ringfort_store::documents::write(&dir, served);
         worker::block_io(ACTIVITY, write).await

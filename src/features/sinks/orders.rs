@@ -369,7 +369,10 @@ impl SinkService {
                 }
             }
             EventSelection::All if order == SinkOrder::Resend => {
-                return Err(invalid("from", "say from when to resend, or give `ids`"));
+                return Err(invalid(
+                    "from",
+                    "give the time from which to resend, or give `ids`",
+                ));
             }
             EventSelection::All => {
                 let mut after = None;

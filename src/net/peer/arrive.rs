@@ -250,7 +250,7 @@ async fn handshake(shared: &Arc<Shared>, tcp: TcpStream, from: SocketAddr) -> Op
         }
         Err((count, ended)) => {
             shared.counters.add(count);
-            tracing::debug!(%from, %ended, "a caller at the peers' port did not say what it wants");
+            tracing::debug!(%from, %ended, "a caller at the peers' port sent no Hello");
             None
         }
     }

@@ -85,7 +85,7 @@ pub enum GuestError {
     #[error("{address} has too much to do; try again")]
     Busy { address: String },
     /// The handler failed. The outcome is unknown.
-    #[error("{address} failed over the question")]
+    #[error("{address} failed while it handled the request")]
     Failed { address: String },
 }
 

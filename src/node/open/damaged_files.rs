@@ -105,7 +105,7 @@ fn record_loss(memory: &MemoryFile, why: String) -> Result<(), NodeOpenError> {
             memory.loss = Some(Loss { why, begun: false });
         })
         .map_err(|source| NodeOpenError::Io {
-            doing: "noting what is lost",
+            doing: "recording what is lost",
             source,
         })
 }

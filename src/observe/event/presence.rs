@@ -167,7 +167,11 @@ mod tests {
 
     #[test]
     fn after_a_start_only_a_peer_that_stays_away_is_logged() {
-        let never_seen = (Status::Down, "was not heard since this node started", false);
+        let never_seen = (
+            Status::Down,
+            "has had no contact with this node since its start",
+            false,
+        );
         assert_eq!(changes_of(&[never_seen, never_seen, UP]), []);
         assert_eq!(
             changes_of(&[never_seen, DOWN, UP]),
@@ -177,27 +181,31 @@ mod tests {
 
     #[test]
     fn a_planned_restart_is_logged_as_a_failure_only_if_it_does_not_end() {
-        let restarts = (Status::Leaving, "said that it restarts", false);
-        let never_seen = (Status::Down, "was not heard since this node started", false);
+        let restarts = (Status::Leaving, "announced a restart", false);
+        let never_seen = (
+            Status::Down,
+            "has had no contact with this node since its start",
+            false,
+        );
         assert_eq!(
             changes_of(&[UP, restarts, restarts, never_seen, UP]),
-            [Change::Stops("said that it restarts"), Change::UpAgain]
+            [Change::Stops("announced a restart"), Change::UpAgain]
         );
         let stays_away = changes_of(&[UP, restarts, DOWN]);
         assert_eq!(
             stays_away,
             [
-                Change::Stops("said that it restarts"),
+                Change::Stops("announced a restart"),
                 Change::Down("It failed.".to_owned())
             ]
         );
         // A machine that stopped for good also raises the alarm, but was already logged as
         // stopping.
-        let stopping = (Status::Leaving, "said that it stops", false);
-        let stopped = (Status::Gone, "said that it stops, and did", true);
+        let stopping = (Status::Leaving, "announced a stop", false);
+        let stopped = (Status::Gone, "announced a stop, and has stopped", true);
         assert_eq!(
             changes_of(&[UP, stopping, stopped, stopped]),
-            [Change::Stops("said that it stops")]
+            [Change::Stops("announced a stop")]
         );
     }
 

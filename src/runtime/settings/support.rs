@@ -55,7 +55,7 @@ pub(crate) fn save_key(data: &Path, key: Option<&str>) -> Result<(), NodeError> 
         Some(key) => data_dir::write_whole(&path, key.as_bytes()),
         None => fs::remove_file(&path),
     };
-    result.map_err(NodeError::io("noting the vendor's key"))
+    result.map_err(NodeError::io("saving the vendor's key"))
 }
 
 /// Reads the copy of `support_key` that is saved for the rescue console. Blocks.

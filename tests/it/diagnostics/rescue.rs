@@ -189,7 +189,7 @@ async fn a_crash_loop_leads_to_a_console_that_tells_why_and_back_with_all_data()
     assert!(stopped.code == 0, "{stopped:?}");
     assert!(stopped.out.contains("exit status 1"), "{stopped:?}");
     assert!(stopped.out.contains("it is stopped"), "{stopped:?}");
-    assert!(stopped.out.contains("What it said last"), "{stopped:?}");
+    assert!(stopped.out.contains("Its last log lines"), "{stopped:?}");
     let document = patient.ringfort(&["--json"]).json();
     assert_eq!(
         (&document["state"], &document["last"]["kind"]),
@@ -431,7 +431,7 @@ fn at_the_terminal(patient: &Patient) {
         "exit status 1",
         "How to go on",
         "Crash reports",
-        "What it said last",
+        "Its last log lines",
     ] {
         assert!(shown.out.contains(part), "no {part} in {shown:?}");
     }

@@ -65,7 +65,7 @@ async fn a_task_that_fails_is_begun_again_while_requests_are_served() {
     order(dir.path(), "panic-kept");
     eventually("it has failed", async || {
         node.log()
-            .contains("a task failed and is begun again")
+            .contains("a task failed and is restarted")
             .then_some(())
     })
     .await;
@@ -94,7 +94,7 @@ async fn a_task_that_fails_again_and_again_ends_the_process_and_the_next_one_has
     let node = drilled(dir.path()).await;
     let pid = node.status().await["worker_pid"].clone();
     order(dir.path(), "panic-kept");
-    let given_up = "task drilled failed too often; the process ends and starts anew";
+    let given_up = "task drilled failed too often; the process exits and restarts";
     eventually("it is given up", async || {
         node.log().contains(given_up).then_some(())
     })
@@ -108,7 +108,7 @@ async fn a_task_that_fails_again_and_again_ends_the_process_and_the_next_one_has
     .await;
     let log = node.log();
     assert_eq!(
-        log.matches("a task failed and is begun again").count(),
+        log.matches("a task failed and is restarted").count(),
         5,
         "{log}"
     );

@@ -232,7 +232,7 @@ impl Access {
             {
                 Ok(()) => self.guard.lock().mark_recorded(failed.as_ref(), count),
                 Err(error) => {
-                    tracing::warn!(%error, "the audit could not be told of failed sign-ins");
+                    tracing::warn!(%error, "failed sign-ins could not be audited");
                     ringfort_runtime::worker::record_error(&error);
                 }
             }

@@ -135,5 +135,5 @@ fn a_word_is_explained() {
     one.differs_in = vec![Part::Control];
     assert_eq!(light(&one).tone.class(), "bad");
     (one.verdict, one.said_s) = (Verdict::Silent, None);
-    assert_eq!(why(&one), "nothing heard yet");
+    assert_eq!(why(&one), "no report yet");
 }

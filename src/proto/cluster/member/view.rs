@@ -105,11 +105,11 @@ impl Reason {
             Self::Answers => "answers",
             Self::OneProbe => "did not answer one probe, neither directly nor through others",
             Self::NoAnswer => "gave no answer",
-            Self::NoContact => "was not heard since this node started",
-            Self::Restarts => "said that it restarts",
-            Self::RestartedNot => "said that it restarts and has not come back",
-            Self::Stops => "said that it stops",
-            Self::Stopped => "said that it stops, and did",
+            Self::NoContact => "has had no contact with this node since its start",
+            Self::Restarts => "announced a restart",
+            Self::RestartedNot => "announced a restart and has not come back",
+            Self::Stops => "announced a stop",
+            Self::Stopped => "announced a stop, and has stopped",
             Self::Unsupported => "runs a release that is too old for this cluster",
         }
     }

@@ -455,7 +455,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
         if let Some(position) = proven
             && let Err(error) = self.prove(position)
         {
-            tracing::warn!(%error, "the proven position could not be noted");
+            tracing::warn!(%error, "the proven position could not be saved");
         }
 
         match self.log.close() {
