@@ -15,7 +15,7 @@ use ringfort::proto::kv::bucket::Kind as BucketKind;
 use ringfort::proto::kv::causal::{Actor, token};
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::proto::kv::map::KeyedAdds;
-use ringfort::proto::kv::object::apply::{Outcome, apply};
+use ringfort::proto::kv::object::apply::{ApplyOutcome, apply};
 use ringfort::proto::kv::object::{
     Action, Basis, Condition, Memory, NewVersion, Object, Update, merge,
 };
@@ -85,8 +85,10 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
         memory,
     };
     match apply(old, &update, version) {
-        Outcome::Applied { object, .. } => object,
-        Outcome::Duplicate { .. } | Outcome::Refused(_) => unreachable!("a new write is applied"),
+        ApplyOutcome::Applied { object, .. } => object,
+        ApplyOutcome::Duplicate { .. } | ApplyOutcome::Refused(_) => {
+            unreachable!("a new write is applied")
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use ringfort_features::fleets::keys;
 use ringfort_features::watch::subscription::EventId;
 use ringfort_http::{path, simple};
 use ringfort_proto::access::fleet::Pattern;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry;
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::kv::map::{self, patch::Patch};
@@ -28,7 +28,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec, limits};
 use ringfort_config::Config;
 use ringfort_control::log::record;
-use ringfort_control::log::record::Record;
+use ringfort_control::log::record::RaftRecord;
 use ringfort_control::message::{Request, RequestFrame, ResponseFrame};
 use ringfort_control::{message, snapshot};
 use ringfort_http::framing::Framing;
@@ -79,7 +79,7 @@ pub const TARGETS: [(&str, Target); 21] = [
 /// Decodes the bytes as records, objects, contexts and join tokens. A decoded object or token must
 /// survive a round trip.
 pub fn codecs(bytes: &[u8]) {
-    let _row = ringfort_proto::files::Row::decode(bytes);
+    let _row = ringfort_proto::files::FileMetadata::decode(bytes);
     let _decoded = object_record::decode(bytes);
     let _parsed = IndexKey::parse(bytes);
 
@@ -240,8 +240,8 @@ pub fn control(bytes: &[u8]) {
     if let Some(reply) = ResponseFrame::unseal(&sealed(message::RESPONSE_CONTEXT)) {
         assert_eq!(ResponseFrame::unseal(&reply.seal()), Some(reply));
     }
-    if let Ok(record) = Record::unseal(&sealed(record::CONTEXT)) {
-        assert_eq!(Record::unseal(&record.seal()), Ok(record));
+    if let Ok(record) = RaftRecord::unseal(&sealed(record::CONTEXT)) {
+        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 
@@ -330,8 +330,8 @@ pub fn names(bytes: &[u8]) {
         index::key_of(bytes),
     );
     let _records = (
-        Change::decode(bytes),
-        presence::Row::decode(bytes),
+        LoggedChange::decode(bytes),
+        presence::PresenceClaim::decode(bytes),
         Frame::<Call>::decode(bytes),
     );
 }

@@ -23,7 +23,7 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::update::preview::Origin;
-use ringfort_proto::control::update::{Progress, UpdateCommand};
+use ringfort_proto::control::update::{MachineProgress, UpdateCommand};
 use ringfort_proto::level::Level;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::release_file::Preview;
@@ -443,7 +443,8 @@ impl Updates {
     fn finding(&self, me: Subject) -> Option<Finding> {
         let state = self.control.state();
         let rollout = state.update.rollout.as_ref()?;
-        let Some(Progress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node) else {
+        let Some(MachineProgress::Failed { reason }) = rollout.machines.get(&self.cluster.who.node)
+        else {
             return None;
         };
 

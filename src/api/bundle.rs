@@ -14,7 +14,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::json_body::JsonBody;
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::refusal::not_found;
-use ringfort_diagnostics::bundle::history::Step;
+use ringfort_diagnostics::bundle::history::BundleStep;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_diagnostics::support::Destination;
 use ringfort_http::body;
@@ -137,7 +137,7 @@ pub(crate) fn routes() -> Routes {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Bundles {
     pub bundles: Vec<BundleView>,
-    pub history: Vec<Step>,
+    pub history: Vec<BundleStep>,
     pub sends_to: Option<Destination>,
 }
 

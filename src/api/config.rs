@@ -15,7 +15,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::trust::Step;
+use ringfort_proto::control::trust::TrustStep;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{ConfigEntry, Reloaded};
@@ -43,22 +43,22 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/ca/status", Need::Observe, "Get the CA's pins and replacement status", status)
                 .described(|| describe::ok::<AuthorityStatus>("The status as this machine knows it")),
             Route::post("/v1/ca/prepare", Need::Admin, "Create a new CA and trust both CAs", |node, caller| {
-                run_ca_replacement_step(node, caller, Step::Prepare)
+                run_ca_replacement_step(node, caller, TrustStep::Prepare)
             })
             .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/switch", Need::Admin, "Switch to the new CA", |node, caller| {
-                run_ca_replacement_step(node, caller, Step::Switch)
+                run_ca_replacement_step(node, caller, TrustStep::Switch)
             })
             .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/finish", Need::Admin, "Stop trusting the old CA", |node, caller| {
-                run_ca_replacement_step(node, caller, Step::Finish)
+                run_ca_replacement_step(node, caller, TrustStep::Finish)
             })
             .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/cancel", Need::Admin, "Discard the prepared CA", |node, caller| {
-                run_ca_replacement_step(node, caller, Step::Cancel)
+                run_ca_replacement_step(node, caller, TrustStep::Cancel)
             })
             .described(describe_ca_replacement_step)
             .without_body(),
@@ -127,7 +127,7 @@ async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {
 async fn run_ca_replacement_step(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    step: Step,
+    step: TrustStep,
 ) -> Result<Json<AuthorityStatus>, Problem> {
     Ok(Json(Box::pin(node.trust.order(&caller, step)).await?))
 }

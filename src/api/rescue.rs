@@ -22,7 +22,7 @@ use ringfort_base::release;
 use ringfort_diagnostics::bundle::BundleView;
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_diagnostics::rescue::Rescue;
-use ringfort_diagnostics::rescue::summary::{Overview, State as RescueState, Well};
+use ringfort_diagnostics::rescue::summary::{Overview, RescueState, Well};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;

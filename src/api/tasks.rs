@@ -37,7 +37,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::editable::Editable;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, duration_ms};
-use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
@@ -409,9 +409,13 @@ pub async fn report_result(
     uri: Uri,
     JsonBody(report): JsonBody<TaskReport>,
 ) -> Result<StatusCode, Problem> {
-    let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown]
-        .into_iter()
-        .find(|known| known.name() == report.outcome);
+    let outcome = [
+        LedgerOutcome::Ok,
+        LedgerOutcome::Failed,
+        LedgerOutcome::Unknown,
+    ]
+    .into_iter()
+    .find(|known| known.name() == report.outcome);
     let outcome =
         outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
 

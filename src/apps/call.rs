@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
-use crate::failure::Failure;
+use crate::failure::EngineFailure;
 use ringfort_base::time;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_observe::outcomes::METHOD_CALLS;
@@ -119,7 +119,7 @@ impl From<NodeError> for CallError {
 /// A failure that is not recorded yet, because a stale row may have caused it.
 pub struct UnconfirmedFailure {
     pub(crate) call: Call,
-    pub(crate) failure: Failure,
+    pub(crate) failure: EngineFailure,
     /// Whether this was the first failure that broke the engine process.
     pub(crate) broke_process: bool,
     /// Whether Ringfort or an external server could not serve one of the call's nested requests.

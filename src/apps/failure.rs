@@ -15,7 +15,7 @@ use ringfort_observe::crash::repeats::RepeatCounter;
 const FRAMES_COMPARED: usize = 3;
 
 #[derive(Debug, Clone)]
-pub(crate) enum Failure {
+pub(crate) enum EngineFailure {
     Call(Cause, ThrownError),
     /// The engine process failed. The node writes this text, so it contains no device data.
     Process(String),
@@ -57,7 +57,7 @@ impl ReportedFailure {
     }
 }
 
-impl Failure {
+impl EngineFailure {
     /// A key for grouping failures of the same kind at the same source location. It omits the error
     /// message, which varies with the data. A thrown value without a stack has only its redacted
     /// text to distinguish it from others.

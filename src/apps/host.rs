@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, CallOutcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
-use crate::failure::{Failure, NativeStack, RedactedFailure, ReportedFailure};
+use crate::failure::{EngineFailure, NativeStack, RedactedFailure, ReportedFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
@@ -642,7 +642,7 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    pub(crate) fn new(failure: &Failure, package: &Package) -> Self {
+    pub(crate) fn new(failure: &EngineFailure, package: &Package) -> Self {
         let text = failure.full_text(package);
         let summary = Vec::from_iter(text.lines().take(3).map(str::trim)).join(", ");
         if text.contains("could not load module 'node:") {

@@ -32,7 +32,7 @@ use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PackageId;
 use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
-use ringfort_proto::app::row::Row;
+use ringfort_proto::app::row::ObjectRow;
 use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -134,7 +134,7 @@ impl Objects {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             due: DueRows::new(runtime, keys.clone(), |id, value| {
-                str::from_utf8(id).is_ok() && Row::decode(value).is_some()
+                str::from_utf8(id).is_ok() && ObjectRow::decode(value).is_some()
             }),
             keys,
             indexes,

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::call::{Call, CallError, CallOutcome, DEVICE_BAN_DURATION, QUEUE_TIMEOUT, Role, Work};
 use crate::dependencies::{RecentErrors, Uses};
-use crate::failure::{Failure, ReportedFailure};
+use crate::failure::{EngineFailure, ReportedFailure};
 use crate::messages;
 use crate::package::Package;
 use crate::version::process::Process;
@@ -104,7 +104,7 @@ pub(crate) struct VersionStats {
     /// The roles whose last process did not start.
     pub(crate) failing_starts: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
-    /// The failures that have a crash report, by [`Failure::grouping_key`].
+    /// The failures that have a crash report, by [`EngineFailure::grouping_key`].
     pub(crate) failures: BTreeMap<String, ReportedFailure>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The
     /// key is the reason.
@@ -202,7 +202,7 @@ impl Version {
 
     /// Starts the engine processes, and returns their call queues once the first process of each
     /// role is ready.
-    pub(crate) async fn start(self: &Arc<Self>) -> Result<CallSenders, Failure> {
+    pub(crate) async fn start(self: &Arc<Self>) -> Result<CallSenders, EngineFailure> {
         let manifest = &self.package.manifest;
         // One role uses at most half of the cores, so that the rest stay free for the store.
         let pool_size = std::thread::available_parallelism()
@@ -465,11 +465,11 @@ impl Version {
 
     /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless
     /// it only timed out.
-    fn bar_sender(&self, call: &Call, failure: &Failure) {
+    fn bar_sender(&self, call: &Call, failure: &EngineFailure) {
         let Some(device) = call.sender else {
             return;
         };
-        if matches!(failure, Failure::Call(Cause::OutOfTime, _)) {
+        if matches!(failure, EngineFailure::Call(Cause::OutOfTime, _)) {
             return;
         }
 
@@ -573,9 +573,9 @@ impl Version {
         let _client_left = call.reply.send(outcome);
     }
 
-    fn record_failed_start(self: &Arc<Self>, role: Role, failure: Failure) {
+    fn record_failed_start(self: &Arc<Self>, role: Role, failure: EngineFailure) {
         self.stats.lock().failing_starts.insert(role);
-        if matches!(failure, Failure::Call(..)) {
+        if matches!(failure, EngineFailure::Call(..)) {
             return self.record_process_death(role, failure, None);
         }
 
@@ -585,7 +585,7 @@ impl Version {
 
     /// Records a failure that the machine caused. It counts towards the alarm, but not towards a
     /// rollback.
-    fn record_machine_fault(self: &Arc<Self>, failure: Failure) {
+    fn record_machine_fault(self: &Arc<Self>, failure: EngineFailure) {
         self.record_failure(failure);
         let mut stats = self.stats.lock();
         stats.restarts += 1;
@@ -595,10 +595,10 @@ impl Version {
     pub(crate) fn record_process_death(
         self: &Arc<Self>,
         role: Role,
-        failure: Failure,
+        failure: EngineFailure,
         call: Option<&Call>,
     ) {
-        if matches!(failure, Failure::Killed(_)) {
+        if matches!(failure, EngineFailure::Killed(_)) {
             return self.record_machine_fault(failure);
         }
 
@@ -611,11 +611,16 @@ impl Version {
     }
 
     /// Logs each failure, and reports the first of its kind.
-    pub(crate) fn record_failure(self: &Arc<Self>, failure: Failure) {
+    pub(crate) fn record_failure(self: &Arc<Self>, failure: EngineFailure) {
         let text = match failure {
             // The app has just logged the error itself.
-            Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
-            Failure::Call(..) | Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => {
+            EngineFailure::Call(Cause::Status500, _) => {
+                "the app failed: it answered 500".to_owned()
+            }
+            EngineFailure::Call(..)
+            | EngineFailure::Process(_)
+            | EngineFailure::Signal(..)
+            | EngineFailure::Killed(_) => {
                 format!(
                     "the app failed: {}",
                     wire::truncate(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX)
@@ -626,10 +631,12 @@ impl Version {
         let grouping_key = failure.grouping_key(&self.package);
         let mut stats = self.stats.lock();
         let component = match &failure {
-            Failure::Call(_, thrown) => {
+            EngineFailure::Call(_, thrown) => {
                 ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER))
             }
-            Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => Resource::APP,
+            EngineFailure::Process(_) | EngineFailure::Signal(..) | EngineFailure::Killed(_) => {
+                Resource::APP
+            }
         };
         stats.errors.record(component, grouping_key.clone());
 

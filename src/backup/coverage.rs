@@ -33,7 +33,7 @@ const MISSING_AFTER: Duration = Duration::from_secs(1800);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
-pub enum Verdict {
+pub enum CoverageState {
     Off,
     #[default]
     Empty,
@@ -49,7 +49,7 @@ pub enum Verdict {
 pub struct CoverageView {
     /// `off`, `empty` (no data), `recent`, `pending` (the first one is due soon or running) or
     /// `missing`.
-    pub state: Verdict,
+    pub state: CoverageState,
     /// When the newest automatic backup began, on any machine or in S3.
     pub newest: Option<String>,
     /// The same in words.
@@ -76,7 +76,7 @@ struct Knowledge {
     checked_ms: u64,
     has_data: bool,
     survey: Option<Survey>,
-    verdict: Verdict,
+    verdict: CoverageState,
     /// Whether the scheduler was woken for the current lack of a backup.
     has_woken: bool,
 }
@@ -94,22 +94,22 @@ impl Knowledge {
         })
     }
 
-    fn evaluate(&self, is_on: bool, every: Duration, now_ms: u64) -> Verdict {
+    fn evaluate(&self, is_on: bool, every: Duration, now_ms: u64) -> CoverageState {
         // A backup that starts after the alarm was raised may fail again, so only its end clears
         // the alarm.
-        let is_underway =
-            self.verdict != Verdict::Missing && self.survey.is_none_or(|survey| survey.is_running);
+        let is_underway = self.verdict != CoverageState::Missing
+            && self.survey.is_none_or(|survey| survey.is_running);
 
         if !is_on {
-            Verdict::Off
+            CoverageState::Off
         } else if self.is_recent(every, now_ms) {
-            Verdict::Recent
+            CoverageState::Recent
         } else if !self.has_data {
-            Verdict::Empty
+            CoverageState::Empty
         } else if is_underway || now_ms < self.needed_since_ms + millis(MISSING_AFTER) {
-            Verdict::Pending
+            CoverageState::Pending
         } else {
-            Verdict::Missing
+            CoverageState::Missing
         }
     }
 
@@ -132,8 +132,10 @@ impl Knowledge {
             .filter(|survey| self.has_data && !survey.is_configured)?;
         let after_delays = |count: u64| self.needed_since_ms + count * millis(FIRST_BACKUP_AFTER);
 
-        let is_urgent =
-            matches!(self.verdict, Verdict::Pending | Verdict::Missing) && !survey.is_running;
+        let is_urgent = matches!(
+            self.verdict,
+            CoverageState::Pending | CoverageState::Missing
+        ) && !survey.is_running;
         let at_ms = if is_urgent {
             turn_ms.min(after_delays(place + 1))
         } else {
@@ -166,7 +168,7 @@ impl Coverage {
         }
     }
 
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> CoverageState {
         self.knowledge.lock().verdict
     }
 
@@ -228,7 +230,7 @@ impl Backups {
         knowledge.needed_since_ms = knowledge.needed_since_ms.min(now_ms);
         knowledge.verdict = knowledge.evaluate(is_on, every, now_ms);
 
-        let is_needed = knowledge.verdict == Verdict::Missing
+        let is_needed = knowledge.verdict == CoverageState::Missing
             || knowledge
                 .default_backup_ms(place, u64::MAX)
                 .is_some_and(|at_ms| at_ms <= now_ms);
@@ -282,21 +284,25 @@ impl Backups {
         let is_on = self.is_on() || survey.is_on;
         let state = knowledge.evaluate(is_on, self.configuration.now().backup_every, now_ms);
         let text = match (state, age) {
-            (Verdict::Off, _) if self.control.state().is_restored_copy() => {
+            (CoverageState::Off, _) if self.control.state().is_restored_copy() => {
                 "a restored copy writes no backup outside its data directory until it is promoted"
                     .to_owned()
             }
-            (Verdict::Off, _) => "automatic backups are off; `backup_dir` turns them on".to_owned(),
-            (Verdict::Empty, _) => "the cluster has no data to back up yet".to_owned(),
-            (Verdict::Recent, age) => {
+            (CoverageState::Off, _) => {
+                "automatic backups are off; `backup_dir` turns them on".to_owned()
+            }
+            (CoverageState::Empty, _) => "the cluster has no data to back up yet".to_owned(),
+            (CoverageState::Recent, age) => {
                 let age = age.unwrap_or_default();
                 format!("the newest automatic backup began {age} ago")
             }
-            (Verdict::Pending, _) => {
+            (CoverageState::Pending, _) => {
                 "an automatic backup is running or due within minutes".to_owned()
             }
-            (Verdict::Missing, None) => "the cluster has data and no automatic backup".to_owned(),
-            (Verdict::Missing, Some(age)) => {
+            (CoverageState::Missing, None) => {
+                "the cluster has data and no automatic backup".to_owned()
+            }
+            (CoverageState::Missing, Some(age)) => {
                 format!("the cluster has no recent automatic backup: the newest began {age} ago")
             }
         };
@@ -331,13 +337,13 @@ impl Worker for Backups {
 mod tests {
     use std::time::Duration;
 
-    use super::{Knowledge, Survey, Verdict};
+    use super::{CoverageState, Knowledge, Survey};
 
     const MINUTE: u64 = 60_000;
     const DAY: u64 = 1440 * MINUTE;
     const START: u64 = 100 * DAY;
 
-    fn with_data(survey: Survey, verdict: Verdict) -> Knowledge {
+    fn with_data(survey: Survey, verdict: CoverageState) -> Knowledge {
         Knowledge {
             needed_since_ms: START,
             has_data: true,
@@ -352,10 +358,10 @@ mod tests {
         let evaluate = |knowledge: Knowledge, after_ms| {
             knowledge.evaluate(true, Duration::from_millis(DAY), START + after_ms)
         };
-        let none = with_data(Survey::default(), Verdict::Pending);
+        let none = with_data(Survey::default(), CoverageState::Pending);
         assert_eq!(
             [29, 31].map(|minutes| evaluate(none, minutes * MINUTE)),
-            [Verdict::Pending, Verdict::Missing]
+            [CoverageState::Pending, CoverageState::Missing]
         );
         assert_eq!(
             evaluate(
@@ -365,7 +371,7 @@ mod tests {
                 },
                 DAY
             ),
-            Verdict::Empty
+            CoverageState::Empty
         );
         assert_eq!(
             evaluate(
@@ -375,11 +381,11 @@ mod tests {
                 },
                 DAY
             ),
-            Verdict::Pending
+            CoverageState::Pending
         );
         assert_eq!(
             none.evaluate(false, Duration::from_millis(DAY), START + DAY),
-            Verdict::Off
+            CoverageState::Off
         );
 
         let running = Survey {
@@ -387,12 +393,12 @@ mod tests {
             ..Survey::default()
         };
         assert_eq!(
-            evaluate(with_data(running, Verdict::Pending), DAY),
-            Verdict::Pending
+            evaluate(with_data(running, CoverageState::Pending), DAY),
+            CoverageState::Pending
         );
         assert_eq!(
-            evaluate(with_data(running, Verdict::Missing), DAY),
-            Verdict::Missing
+            evaluate(with_data(running, CoverageState::Missing), DAY),
+            CoverageState::Missing
         );
 
         let one = with_data(
@@ -400,18 +406,18 @@ mod tests {
                 newest_ms: Some(START),
                 ..Survey::default()
             },
-            Verdict::Recent,
+            CoverageState::Recent,
         );
         assert_eq!(
             [2, 3].map(|days| evaluate(one, days * DAY)),
-            [Verdict::Recent, Verdict::Missing]
+            [CoverageState::Recent, CoverageState::Missing]
         );
     }
 
     #[test]
     fn a_node_skips_the_wait_for_its_turn_only_while_the_cluster_has_no_backup() {
         let turn_ms = START + DAY;
-        let none = with_data(Survey::default(), Verdict::Pending);
+        let none = with_data(Survey::default(), CoverageState::Pending);
         assert_eq!(none.default_backup_ms(0, 0), Some(START + 5 * MINUTE));
         assert_eq!(
             none.default_backup_ms(2, turn_ms),
@@ -423,9 +429,9 @@ mod tests {
                 is_running: true,
                 ..Survey::default()
             },
-            Verdict::Pending,
+            CoverageState::Pending,
         );
-        for covered in [running, with_data(Survey::default(), Verdict::Recent)] {
+        for covered in [running, with_data(Survey::default(), CoverageState::Recent)] {
             assert_eq!(covered.default_backup_ms(2, turn_ms), Some(turn_ms));
         }
 
@@ -434,7 +440,7 @@ mod tests {
                 is_configured: true,
                 ..Survey::default()
             },
-            Verdict::Missing,
+            CoverageState::Missing,
         );
         for needs_none in [
             configured,

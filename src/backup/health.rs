@@ -1,7 +1,7 @@
 //! The alarms and metrics of backups and restores.
 
 use crate::Backups;
-use crate::coverage::Verdict;
+use crate::coverage::CoverageState;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -52,7 +52,7 @@ impl Subsystem for Backups {
 
 impl Backups {
     fn missing_backup_finding(&self) -> Option<Finding> {
-        if self.coverage.verdict() != Verdict::Missing {
+        if self.coverage.verdict() != CoverageState::Missing {
             return None;
         }
 

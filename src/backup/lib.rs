@@ -20,7 +20,7 @@ use crate::coverage::Coverage;
 use crate::format::{BackupHeader, BucketHeader, Part, SavedConfiguration, Writer};
 use crate::pace::Throttle;
 use crate::plan::PlannedBucket;
-use crate::progress::{Job, Jobs, Step};
+use crate::progress::{Job, JobStep, Jobs};
 use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_features::documents::DocumentService;
@@ -310,7 +310,7 @@ impl Backups {
         let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
         let job = self.jobs.start(
             name.clone(),
-            Step::Saving,
+            JobStep::Saving,
             buckets.iter().map(PlannedBucket::weight).sum(),
         );
         let has_values = Arc::new(OnceLock::new());

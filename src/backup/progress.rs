@@ -15,7 +15,7 @@ const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "BackupStep")]
-pub enum Step {
+pub enum JobStep {
     Saving,
     Receiving,
     Checking,
@@ -28,7 +28,7 @@ pub enum Step {
 pub struct BackupProgress {
     /// The file of a backup, or the bucket of a restore; empty for the restore of a whole backup.
     pub name: String,
-    pub step: Step,
+    pub step: JobStep,
     /// The progress of this step; null if its size is unknown.
     pub percent: Option<u64>,
     pub seconds_left: Option<u64>,
@@ -40,10 +40,10 @@ impl BackupProgress {
     /// A one-line description, such as `restoring: 40 %, about 3 min left`.
     pub fn summary(&self) -> String {
         let step = match self.step {
-            Step::Saving => "backing up",
-            Step::Receiving => "receiving the backup",
-            Step::Checking => "checking the backup",
-            Step::Restoring => "restoring",
+            JobStep::Saving => "backing up",
+            JobStep::Receiving => "receiving the backup",
+            JobStep::Checking => "checking the backup",
+            JobStep::Restoring => "restoring",
         };
         let percent = self
             .percent
@@ -66,7 +66,7 @@ pub(super) struct Job {
 
 #[derive(Clone, Copy)]
 struct StepProgress {
-    step: Step,
+    step: JobStep,
     since: Instant,
     done: u64,
     /// The estimated work of the whole step, in the unit of `done`; 0 if unknown.
@@ -74,7 +74,7 @@ struct StepProgress {
 }
 
 impl StepProgress {
-    fn start_of(step: Step, total: u64) -> Self {
+    fn start_of(step: JobStep, total: u64) -> Self {
         Self {
             step,
             since: time::mono(),
@@ -85,7 +85,7 @@ impl StepProgress {
 }
 
 impl Job {
-    pub fn begin_step(&self, step: Step, total: u64) {
+    pub fn begin_step(&self, step: JobStep, total: u64) {
         *self.position.lock() = StepProgress::start_of(step, total);
     }
 
@@ -141,7 +141,7 @@ impl Job {
 pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
 
 impl Jobs {
-    pub fn start(&self, name: String, step: Step, total: u64) -> Arc<Job> {
+    pub fn start(&self, name: String, step: JobStep, total: u64) -> Arc<Job> {
         let job = Arc::new(Job {
             name,
             position: StepProgress::start_of(step, total).into(),

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::claim::Claim;
 use crate::format::{FORMAT_WITHOUT_ARCHIVES, SavedConfiguration};
-use crate::progress::{Job, Step};
+use crate::progress::{Job, JobStep};
 use crate::{Backups, refusal_error};
 use contents::{Contents, Upload};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
@@ -41,7 +41,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_transfer::import::storing::{ImportWriter, Progress};
+use ringfort_transfer::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 use stages::{Cursor, Target};
 
@@ -215,7 +215,7 @@ impl Backups {
     /// Lists a restore as running. `bytes` is the size of its file, or 0 if that is unknown.
     pub(super) fn start_receiving(&self, options: &RestoreOptions, bytes: u64) -> Arc<Job> {
         let name = options.target().unwrap_or_default().to_owned();
-        self.jobs.start(name, Step::Receiving, bytes)
+        self.jobs.start(name, JobStep::Receiving, bytes)
     }
 
     pub(super) async fn begin_restore_with_job(
@@ -553,7 +553,7 @@ impl Restore {
         } = self;
         let runtime = tokio::runtime::Handle::current();
         let mut cursor = Cursor::new(&self.file);
-        job.begin_step(Step::Restoring, targets.iter().map(Target::weight).sum());
+        job.begin_step(JobStep::Restoring, targets.iter().map(Target::weight).sum());
 
         let rows = targets
             .iter()
@@ -571,7 +571,7 @@ impl Restore {
                 first.bucket.clone(),
                 existing,
                 ImportReport::default(),
-                Progress::new(to, rows),
+                ProgressReporter::new(to, rows),
             )
         });
 

@@ -14,7 +14,7 @@ use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
-use super::coverage::Verdict;
+use super::coverage::CoverageState;
 use super::room::Room;
 use crate::{BackupFile, Backups, files};
 use ringfort_config::disk_share::DiskShare;
@@ -510,7 +510,7 @@ impl Worker<LastTidying> for Backups {
         tidied.0 = Some((time::mono(), inputs));
 
         let is_replaced =
-            self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
+            self.coverage.is_configured() && self.coverage.verdict() == CoverageState::Recent;
         let keep = settings
             .backups
             .as_ref()

@@ -58,13 +58,13 @@ pub struct TaskGroup {
 #[derive(Debug, Default)]
 struct LatestEvents {
     started_at: WallTime,
-    failure: Option<Failure>,
-    error: Option<Failure>,
+    failure: Option<TaskFailure>,
+    error: Option<TaskFailure>,
     state: Option<WorkerState>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct TaskFailure {
     pub at: WallTime,
     pub why: String,
 }
@@ -82,9 +82,9 @@ pub struct TaskStats {
     /// When the last kept or vital task started.
     pub since: WallTime,
     /// The last panic.
-    pub failure: Option<Failure>,
+    pub failure: Option<TaskFailure>,
     /// The last error that the task has handled.
-    pub error: Option<Failure>,
+    pub error: Option<TaskFailure>,
     /// `None` unless the task is a worker.
     pub state: Option<WorkerState>,
     /// Total busy time since the process started.
@@ -149,7 +149,7 @@ impl TaskGroup {
     /// Records a failure.
     pub fn failed(&self, why: &str) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        let failure = Failure {
+        let failure = TaskFailure {
             at: WallTime::now(),
             why: why.to_owned(),
         };
@@ -181,7 +181,7 @@ pub fn record_error(name: &str, why: String) {
         && matches!(group.kind, Kind::Kept | Kind::Vital)
     {
         let at = WallTime::now();
-        group.update_last(|last| last.error = Some(Failure { at, why }));
+        group.update_last(|last| last.error = Some(TaskFailure { at, why }));
     }
 }
 

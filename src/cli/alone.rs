@@ -29,7 +29,7 @@ use ringfort_base::rng;
 use ringfort_base::time::BootTime;
 use ringfort_net::client::full_body;
 use ringfort_proto::tasks::definition::duration_ms;
-use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::state;
 
@@ -117,7 +117,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
         // A slow reader of the output must not delay the next machine's lease.
         let _still_copying = timeout(Duration::from_secs(1), tail.drain()).await;
         let (outcome, note) = match tail.loss() {
-            Some(loss) if outcome == Outcome::Ok => (Outcome::Failed, loss),
+            Some(loss) if outcome == LedgerOutcome::Ok => (LedgerOutcome::Failed, loss),
             Some(_) | None => (outcome, note),
         };
         task.report(lease, outcome, &tail.append_to(&note)).await;
@@ -146,18 +146,18 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
 }
 
 /// Returns the outcome and the note that the task's ledger records for an ended command.
-fn describe_end(status: ExitStatus, causes: StopCauses) -> (Outcome, String) {
+fn describe_end(status: ExitStatus, causes: StopCauses) -> (LedgerOutcome, String) {
     if causes.was_signalled {
-        (Outcome::Ok, format!("stopped on request ({status})"))
+        (LedgerOutcome::Ok, format!("stopped on request ({status})"))
     } else if causes.lost_lease {
         (
-            Outcome::Unknown,
+            LedgerOutcome::Unknown,
             "stopped: the task was paused, or the cluster was out of reach".to_owned(),
         )
     } else if status.success() {
-        (Outcome::Ok, status.to_string())
+        (LedgerOutcome::Ok, status.to_string())
     } else {
-        (Outcome::Failed, status.to_string())
+        (LedgerOutcome::Failed, status.to_string())
     }
 }
 
@@ -302,7 +302,7 @@ impl TaskClient<'_> {
                 .is_some_and(|signal| STOP_SIGNALS.contains(&signal))
             {
                 if let Ok(Some(lease)) = response {
-                    self.report(lease, Outcome::Ok, "not started: stopped on request")
+                    self.report(lease, LedgerOutcome::Ok, "not started: stopped on request")
                         .await;
                 }
                 return Ok(None);
@@ -315,7 +315,7 @@ impl TaskClient<'_> {
                 Ok(Some(lease)) => {
                     self.report(
                         lease,
-                        Outcome::Failed,
+                        LedgerOutcome::Failed,
                         "not started: its turn reached it too late",
                     )
                     .await
@@ -357,7 +357,7 @@ impl TaskClient<'_> {
 
     /// Reports the outcome, which releases the lease. If the request fails, another machine gets
     /// the lease after the heartbeat timeout.
-    async fn report(&mut self, lease: Lease, outcome: Outcome, note: &str) {
+    async fn report(&mut self, lease: Lease, outcome: LedgerOutcome, note: &str) {
         let report = json!(TaskReport {
             fence: lease.fence,
             outcome: outcome.name().into(),

@@ -18,7 +18,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
-use ringfort_proto::control::trust::Step;
+use ringfort_proto::control::trust::TrustStep;
 use ringfort_runtime::certificate;
 use ringfort_store::identity::replacement;
 
@@ -89,14 +89,14 @@ pub async fn ca(arguments: &CaArguments, global: &Global, config: &Config) -> Do
                 .show("/v1/ca/status", global.json, print_status)
                 .await
         }
-        Some(CaCommand::Prepare) => replace(&client()?, Step::Prepare, global.json).await,
-        Some(CaCommand::Switch) => replace(&client()?, Step::Switch, global.json).await,
-        Some(CaCommand::Finish) => replace(&client()?, Step::Finish, global.json).await,
-        Some(CaCommand::Cancel) => replace(&client()?, Step::Cancel, global.json).await,
+        Some(CaCommand::Prepare) => replace(&client()?, TrustStep::Prepare, global.json).await,
+        Some(CaCommand::Switch) => replace(&client()?, TrustStep::Switch, global.json).await,
+        Some(CaCommand::Finish) => replace(&client()?, TrustStep::Finish, global.json).await,
+        Some(CaCommand::Cancel) => replace(&client()?, TrustStep::Cancel, global.json).await,
     }
 }
 
-async fn replace(client: &Client, step: Step, as_json: bool) -> Done {
+async fn replace(client: &Client, step: TrustStep, as_json: bool) -> Done {
     let status = client
         .request(Method::POST, &format!("/v1/ca/{}", step.name()))
         .await?;
@@ -121,7 +121,7 @@ fn print_status(status: AuthorityStatus) {
         })
     };
     let is_pending = |new: &String| {
-        *new != status.fingerprint && status.step.as_deref() != Some(Step::Cancel.name())
+        *new != status.fingerprint && status.step.as_deref() != Some(TrustStep::Cancel.name())
     };
 
     let rows = [

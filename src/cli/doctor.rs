@@ -15,7 +15,7 @@ use crate::{output, prompt};
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::doctor::losses::RepairReport;
 use ringfort_diagnostics::doctor::offline::OfflineError;
-use ringfort_diagnostics::doctor::{Examination, Verdict, offline, repair};
+use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline, repair};
 
 /// `ringfort doctor`.
 #[derive(Args, Debug)]
@@ -66,9 +66,9 @@ fn report(document: &Value, as_json: bool) -> Done {
     })?;
 
     match read::<Examination>(document)?.verdict() {
-        Verdict::Ok => Ok(()),
-        Verdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
-        Verdict::Fail => Err(Failure::new(Exit::CheckFailed, "")),
+        CheckVerdict::Ok => Ok(()),
+        CheckVerdict::Warn => Err(Failure::new(Exit::CheckWarned, "")),
+        CheckVerdict::Fail => Err(Failure::new(Exit::CheckFailed, "")),
     }
 }
 
@@ -81,7 +81,7 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
         OfflineError::Failed(message) => Failure::new(Exit::Io, message),
     };
     let examination: Examination = offline::examine(data).map_err(failed)?;
-    if examination.verdict() == Verdict::Ok {
+    if examination.verdict() == CheckVerdict::Ok {
         let notes = vec!["nothing was changed".to_owned()];
         return print_losses(
             &RepairReport {
@@ -96,7 +96,7 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
     for check in examination
         .checks
         .iter()
-        .filter(|check| check.verdict != Verdict::Ok)
+        .filter(|check| check.verdict != CheckVerdict::Ok)
     {
         output::note(format_args!(
             "{}  {}: {}",

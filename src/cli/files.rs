@@ -18,7 +18,7 @@ use crate::kv::quoted;
 use crate::output::{self, Done, Failure};
 use crate::table::print_pairs;
 use crate::transfer::source::Source;
-use crate::transfer::{self, Progress};
+use crate::transfer::{self, TransferProgress};
 use ringfort_api::files::{FileList, FileView};
 use ringfort_base::exit::Exit;
 use ringfort_base::{units, user_file};
@@ -183,7 +183,7 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
     headers.extend(if_absent.then_some(("if-none-match", "*")));
 
-    let progress = Progress::new(len, "uploading", false);
+    let progress = TransferProgress::new(len, "uploading", false);
     let response = client
         .send(
             Method::PUT,

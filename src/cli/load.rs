@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::client::{Client, Target, escape};
 use crate::load::lanes::{LoadRun, Workload};
 use crate::load::plan::{Plan, PlanOptions};
-use crate::load::tally::{Tally, Verdict, milliseconds};
+use crate::load::tally::{LoadVerdict, Tally, milliseconds};
 use crate::output;
 use crate::output::{Done, Failure, read};
 use ringfort_api::bucket::{BucketView, PutBucketRequest};
@@ -372,14 +372,14 @@ impl Drop for ClearOnDrop {
 fn check_result(tally: &Tally) -> Done {
     let unsuccessful = tally.failures() + tally.missed;
     match tally.verdict() {
-        Verdict::Good => Ok(()),
-        Verdict::Degraded => Err(Failure::new(
+        LoadVerdict::Good => Ok(()),
+        LoadVerdict::Degraded => Err(Failure::new(
             Exit::CheckWarned,
             format!(
                 "{unsuccessful} requests failed or were missed: no more than one in a thousand"
             ),
         )),
-        Verdict::Failed => Err(Failure::new(
+        LoadVerdict::Failed => Err(Failure::new(
             Exit::CheckFailed,
             format!(
                 "{unsuccessful} requests failed or were missed: more than one in a thousand; ask for fewer with --rate"

@@ -14,7 +14,7 @@ use crate::table::shown;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
-use ringfort_diagnostics::rescue::summary::{DataLocation, State, Well};
+use ringfort_diagnostics::rescue::summary::{DataLocation, RescueState, Well};
 use ringfort_store::data_dir;
 
 /// `ringfort rescue`.
@@ -47,7 +47,7 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
     if arguments.back {
         return roll_back(&arguments.place.load_to_write()?, state).await;
     }
-    if arguments.again && state != State::Well {
+    if arguments.again && state != RescueState::Well {
         return retry_start(&config, state).await;
     }
 
@@ -83,9 +83,9 @@ async fn fetch_view(config: &Config) -> Result<Value, Failure> {
     serde_json::to_value(view).map_err(|error| Failure::new(Exit::Internal, error))
 }
 
-async fn retry_start(config: &Config, state: State) -> Done {
+async fn retry_start(config: &Config, state: RescueState) -> Done {
     match state {
-        State::Rescue => {
+        RescueState::Rescue => {
             let client = Client::for_socket(config.control_socket());
             client.request(Method::POST, "/v1/rescue/again").await?;
             output::note(
@@ -93,7 +93,7 @@ async fn retry_start(config: &Config, state: State) -> Done {
             );
             Ok(())
         }
-        State::Well | State::Stopped => Err(Failure::new(
+        RescueState::Well | RescueState::Stopped => Err(Failure::new(
             Exit::Unavailable,
             "nothing of this node runs, so there is nobody to try it again; nothing was changed; start it, as with \
              `systemctl start ringfort`",
@@ -101,20 +101,20 @@ async fn retry_start(config: &Config, state: State) -> Done {
     }
 }
 
-async fn roll_back(config: &Config, state: State) -> Done {
+async fn roll_back(config: &Config, state: RescueState) -> Done {
     let data = config.data();
     match state {
-        State::Rescue => {
+        RescueState::Rescue => {
             Client::for_socket(config.control_socket())
                 .request(Method::POST, "/v1/rescue/back")
                 .await?;
             output::note("this machine starts the previous release now");
         }
-        State::Well => {
+        RescueState::Well => {
             let instead = "this machine runs; nothing was changed; `ringfort update rollback` takes all machines back";
             return Err(Failure::bad_data(instead));
         }
-        State::Stopped => {
+        RescueState::Stopped => {
             data_dir::refuse_root(&data).map_err(|error| Failure::new(Exit::Denied, error))?;
             let previous = DataLocation { data, reserve: 0 }.go_back();
             let previous = previous.map_err(Failure::bad_data)?;
@@ -137,7 +137,7 @@ fn show(view: RescueView) {
     };
 
     let machine = format!("machine `{}`", view.name);
-    output::line(if view.state == State::Rescue {
+    output::line(if view.state == RescueState::Rescue {
         let failed = format!(
             "failed to start {} times in a row since {}",
             view.ends,

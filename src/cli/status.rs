@@ -21,7 +21,7 @@ use ringfort_cluster::members::{MemberView, ServingState};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::history::trends::view::Impact;
 use ringfort_diagnostics::status::Status;
-use ringfort_diagnostics::verdict::{State, Verdict};
+use ringfort_diagnostics::verdict::{ClusterHealth, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::control::members::MemberState;
@@ -74,7 +74,7 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
 
     match client.get::<Verdict>("/v1/verdict").await {
         // Another machine's new alarm has not reached this one by gossip yet.
-        Ok(verdict) if verdict.state == State::Ok && !alarms.is_empty() => {}
+        Ok(verdict) if verdict.state == ClusterHealth::Ok && !alarms.is_empty() => {}
         Ok(verdict) => show_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
         Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => {

@@ -281,7 +281,7 @@ pub struct Sending<'f> {
 
 /// Sends a file, shows how far the node is with it, and returns its report.
 pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failure> {
-    let progress = Progress::new(
+    let progress = TransferProgress::new(
         sending.source.len,
         &format!("sending {}", sending.what),
         sending.plain,
@@ -298,7 +298,7 @@ pub async fn send(client: &Client, sending: Sending<'_>) -> Result<Value, Failur
 async fn send_and_follow(
     client: &Client,
     sending: Sending<'_>,
-    mut progress: Progress,
+    mut progress: TransferProgress,
 ) -> Result<Value, Failure> {
     let Sending {
         path,
@@ -343,7 +343,7 @@ async fn send_and_follow(
 /// Reads the progress lines of an import until its report arrives.
 async fn follow(
     mut response: NodeResponse,
-    progress: &mut Progress,
+    progress: &mut TransferProgress,
     rejected: &mut RejectedRows,
 ) -> Result<Value, Failure> {
     let mut ready = Vec::new();
@@ -440,7 +440,10 @@ impl RejectedRows {
 }
 
 /// Turns a file into a request body. A blocking thread reads a few chunks ahead.
-pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progress) -> RequestBody {
+pub(crate) fn upload_body(
+    mut reader: Box<dyn Read + Send>,
+    mut progress: TransferProgress,
+) -> RequestBody {
     let (sender, chunks) = mpsc::channel::<Result<Bytes, io::Error>>(CHUNKS_AHEAD);
     tokio::task::spawn_blocking(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -473,7 +476,7 @@ pub(crate) fn upload_body(mut reader: Box<dyn Read + Send>, mut progress: Progre
 
 /// Shows progress as a bar on a terminal, and as plain lines elsewhere.
 #[derive(Clone)]
-pub(crate) struct Progress {
+pub(crate) struct TransferProgress {
     pub(crate) bar: ProgressBar,
     plain: bool,
     what: String,
@@ -482,7 +485,7 @@ pub(crate) struct Progress {
     has_text: Arc<AtomicBool>,
 }
 
-impl Progress {
+impl TransferProgress {
     pub(crate) fn new(len: Option<u64>, what: &str, plain: bool) -> Self {
         let bar = match len {
             Some(len) => ProgressBar::new(len),
@@ -682,7 +685,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     // An encoder that wrote to the file would end it when dropped, and a broken download would look
     // complete.
     let mut encoder = gzip.then(|| GzEncoder::new(Vec::new(), Compression::default()));
-    let mut progress = (!is_stdout).then(|| Progress::new(None, what, false));
+    let mut progress = (!is_stdout).then(|| TransferProgress::new(None, what, false));
 
     let attachment = response
         .header("content-disposition")
@@ -731,7 +734,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     }
     destination.finish().map_err(failed)?;
 
-    if let Some(Progress { bar, .. }) = progress {
+    if let Some(TransferProgress { bar, .. }) = progress {
         bar.finish_and_clear();
         output::note(format_args!("{} bytes written to {name}", bar.position()));
     }

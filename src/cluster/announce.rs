@@ -10,7 +10,7 @@ use ringfort_base::tick;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::interfaces;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::{Announcement, Change, LayoutCommit, Member};
+use ringfort_proto::control::members::{Announcement, ClusterChange, LayoutCommit, Member};
 use ringfort_proto::message::Notice;
 use ringfort_runtime::error::NodeError;
 
@@ -125,7 +125,7 @@ impl Membership {
         let is_pending = self
             .pending_changes(declaration)
             .iter()
-            .any(|change| matches!(change, Change::Announce { .. }));
+            .any(|change| matches!(change, ClusterChange::Announce { .. }));
         if !is_pending {
             return;
         }
@@ -181,7 +181,7 @@ impl Membership {
     }
 
     /// The changes that would bring the control state in line with `declaration`.
-    fn pending_changes(&self, declaration: &Declaration) -> Vec<Change> {
+    fn pending_changes(&self, declaration: &Declaration) -> Vec<ClusterChange> {
         let state = self.control.state();
         let who = &self.cluster.who;
         let node = who.node;
@@ -208,19 +208,19 @@ impl Membership {
 
         let mut changes = Vec::new();
         if !is_already_announced(known, &announcement) {
-            changes.push(Change::Announce { node, announcement });
+            changes.push(ClusterChange::Announce { node, announcement });
         }
 
         let zone = zone.filter(|zone| known.zone != *zone);
         let weight = weight.filter(|weight| known.weight != *weight);
         if zone.is_some() || weight.is_some() {
-            changes.push(Change::Alter { node, zone, weight });
+            changes.push(ClusterChange::Alter { node, zone, weight });
         }
 
         if let Some(commit) = layout_commit
             && state.layout_commit != commit
         {
-            changes.push(Change::SetLayoutCommit(commit));
+            changes.push(ClusterChange::SetLayoutCommit(commit));
         }
         changes
     }

@@ -21,7 +21,7 @@ use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_proto::cluster::handoff::LocalCopy;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::Change;
+use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::part::Pause;
 use ringfort_proto::kv::bucket::OutOfRange;
 use ringfort_proto::kv::key::IndexKey;
@@ -59,7 +59,7 @@ const HANDOFF_PAUSE_MAX: Duration = Duration::from_secs(72 * 3600);
 
 /// This node's progress in pulling its new partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Progress {
+pub struct PullProgress {
     /// The number of partitions that this node still has to merge.
     pub partitions: usize,
     /// Bytes of objects received since the start.
@@ -179,7 +179,7 @@ impl Handoff {
         }
     }
 
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> PullProgress {
         let view = self.control.view();
         let me = self.cluster.who.node;
         let numbers = view.state.numbers();
@@ -191,7 +191,7 @@ impl Handoff {
             .count();
 
         let eta = self.pull_rate.lock().eta(time::mono());
-        Progress {
+        PullProgress {
             partitions,
             bytes: self.received_bytes.load(Ordering::Relaxed),
             eta,
@@ -234,7 +234,10 @@ impl Handoff {
         };
 
         self.control
-            .submit(caller, Command::Cluster(Change::PauseHandoff { pause }))
+            .submit(
+                caller,
+                Command::Cluster(ClusterChange::PauseHandoff { pause }),
+            )
             .await?;
         Ok(())
     }
@@ -424,7 +427,7 @@ impl HandoffDriver {
         self.reported_at = Some(time::mono());
         let handoff = handoff.clone();
         self.report = Some(worker::spawn("report", async move {
-            let command = Command::Cluster(Change::Report {
+            let command = Command::Cluster(ClusterChange::Report {
                 node: me,
                 adopted,
                 synced,

@@ -15,7 +15,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::maker;
 use ringfort_proto::control::maker::IssuingAdmin;
-use ringfort_proto::control::members::{Change, Invite};
+use ringfort_proto::control::members::{ClusterChange, Invite};
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -96,7 +96,7 @@ impl<'g> Invites<'g> {
             caller,
             AuditAction::Remove.into(),
             format!("removes invite {id}"),
-            Command::Cluster(Change::RemoveInvite { id }),
+            Command::Cluster(ClusterChange::RemoveInvite { id }),
         )
         .await?;
         Ok(())
@@ -114,7 +114,7 @@ impl<'g> Invites<'g> {
             replaces,
             ..
         } = invite;
-        let command = Command::Cluster(Change::Invite {
+        let command = Command::Cluster(ClusterChange::Invite {
             hash,
             made_ms,
             expires_ms,
@@ -162,7 +162,7 @@ impl<'g> Invites<'g> {
             }
 
             let audit_text = format!("removes invite {id}, whose maker has lost access");
-            let command = Command::Cluster(Change::RemoveInvite { id });
+            let command = Command::Cluster(ClusterChange::RemoveInvite { id });
             let record = AuditAction::Remove.into();
             match self
                 .propose_audited(caller, record, audit_text, command)

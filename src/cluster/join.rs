@@ -26,7 +26,7 @@ use ringfort_proto::cluster::invite;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::{Admission, Change, Invite};
+use ringfort_proto::control::members::{Admission, ClusterChange, Invite};
 use ringfort_proto::refusal::Refused;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
@@ -510,7 +510,7 @@ impl Joins {
             at_ms: WallTime::now().as_millis(),
         };
 
-        let command = Command::Cluster(Change::Admit(Box::new(admission)));
+        let command = Command::Cluster(ClusterChange::Admit(Box::new(admission)));
         let audit_text = command.describe();
         let state = self.control.state();
         let record = command.audit_record(&state);

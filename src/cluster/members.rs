@@ -29,7 +29,7 @@ use ringfort_net::wire::Lane;
 use ringfort_observe::alarm::detect::Lateness;
 use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
 use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
-use ringfort_proto::cluster::member::{Effect, Membership as Detector, Setup, message};
+use ringfort_proto::cluster::member::{MemberEffect, Membership as Detector, Setup, message};
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::level::Level;
@@ -555,7 +555,7 @@ impl Gossiper {
     }
 
     fn send_gossip(&mut self) {
-        while let Some(Effect::Send { to, bytes }) = self.detector.poll_effect() {
+        while let Some(MemberEffect::Send { to, bytes }) = self.detector.poll_effect() {
             // A failed send is ignored, because gossip repeats whatever is lost.
             let _lost = self.peers.send(
                 to,

@@ -16,7 +16,7 @@ use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
 use ringfort_proto::cluster::ring::survives::Survives;
 use ringfort_proto::cluster::ring::what_if;
-use ringfort_proto::control::members::{Change, LayoutCommit, MemberState};
+use ringfort_proto::control::members::{ClusterChange, LayoutCommit, MemberState};
 use ringfort_proto::control::part::{Drain, Part};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::refusal::Refused;
@@ -128,7 +128,7 @@ pub struct MemberChange {
 impl Ring {
     /// Returns the outcome of a hypothetical change of machines, or `None` if no owner would
     /// remain.
-    pub fn what_if(&self, change: &what_if::Change) -> Option<what_if::Outcome> {
+    pub fn what_if(&self, change: &what_if::RingChange) -> Option<what_if::ChangeOutcome> {
         let state = self.control.state();
         what_if::attempt(
             &state.layout,
@@ -235,7 +235,7 @@ impl Ring {
     /// Stages a plan for all members, even if there are only two.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
         self.control
-            .submit(caller, Command::Cluster(Change::StagePlan))
+            .submit(caller, Command::Cluster(ClusterChange::StagePlan))
             .await?;
         Ok(self.plans())
     }
@@ -243,7 +243,7 @@ impl Ring {
     /// Drops the staged plan, if there is one.
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
         self.control
-            .submit(caller, Command::Cluster(Change::ClearPlan))
+            .submit(caller, Command::Cluster(ClusterChange::ClearPlan))
             .await?;
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Ring {
         version: u64,
         accept_loss: BTreeSet<NodeId>,
     ) -> Result<u64, NodeError> {
-        let change = Change::CommitPlan {
+        let change = ClusterChange::CommitPlan {
             version,
             accept_loss,
         };
@@ -393,7 +393,7 @@ impl Ring {
             self.check_voters(node)?;
             let index = self.control.view().index;
 
-            let change = Change::Parting {
+            let change = ClusterChange::Parting {
                 part: part.clone(),
                 seen,
             };
@@ -430,7 +430,10 @@ impl Ring {
 
         let is_drain = drain.is_some();
         self.control
-            .submit(caller, Command::Cluster(Change::Drain { node, drain }))
+            .submit(
+                caller,
+                Command::Cluster(ClusterChange::Drain { node, drain }),
+            )
             .await?;
 
         let mut change = self.member_change(node)?;

@@ -22,7 +22,7 @@ pub enum Section {
 
 /// A page in the navigation. Its name is its title.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
+pub struct MenuEntry {
     pub name: &'static str,
     pub path: &'static str,
     pub need: Need,
@@ -31,17 +31,17 @@ pub struct Entry {
 
 /// The navigation above one page.
 pub struct Tabs {
-    pub shown: Vec<Entry>,
+    pub shown: Vec<MenuEntry>,
     /// The tabs of unused features.
-    pub folded: Vec<Entry>,
+    pub folded: Vec<MenuEntry>,
     /// The name of the highlighted tab: the page's own, or that of its parent.
     pub current: &'static str,
     /// The pages that the highlighted tab links to.
-    pub below: Vec<Entry>,
+    pub below: Vec<MenuEntry>,
 }
 
-const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> Entry {
-    Entry {
+const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> MenuEntry {
+    MenuEntry {
         name,
         path,
         need,
@@ -49,7 +49,7 @@ const fn entry(section: Section, name: &'static str, path: &'static str, need: N
     }
 }
 
-const MENU: [Entry; 7] = [
+const MENU: [MenuEntry; 7] = [
     entry(Section::Overview, "Overview", "/", Need::Observe),
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Devices, "Devices", "/devices", Need::ReadData),
@@ -64,7 +64,7 @@ const MENU: [Entry; 7] = [
     entry(Section::Settings, "Settings", "/settings", Need::Observe),
 ];
 
-const TABS: [Entry; 24] = [
+const TABS: [MenuEntry; 24] = [
     entry(Section::Machines, "Machines", "/members", Need::Observe),
     entry(Section::Machines, "Ring", "/ring", Need::Observe),
     entry(Section::Machines, "Copies", "/convergence", Need::Observe),
@@ -93,7 +93,7 @@ const TABS: [Entry; 24] = [
 
 /// Less frequently used pages, each with the name of the tab that links to it. The remaining
 /// settings pages are linked from the cards of `/settings`.
-const BELOW: [(&str, Entry); 6] = [
+const BELOW: [(&str, MenuEntry); 6] = [
     (
         "Machines",
         entry(
@@ -146,13 +146,13 @@ const BELOW: [(&str, Entry); 6] = [
 ];
 
 /// Returns the main menu. Each section links to the first of its pages that the visitor may open.
-pub fn menu(caller: &Caller) -> Vec<Entry> {
-    let first_allowed = |entry: &Entry| {
+pub fn menu(caller: &Caller) -> Vec<MenuEntry> {
+    let first_allowed = |entry: &MenuEntry| {
         let first = [entry]
             .into_iter()
             .chain(&TABS)
             .find(|page| page.section == entry.section && caller.may(page.need))?;
-        Some(Entry {
+        Some(MenuEntry {
             name: entry.name,
             ..*first
         })
@@ -204,7 +204,7 @@ pub fn unused(node: &Node) -> Vec<&'static str> {
 impl Tabs {
     /// Returns the tabs for the page with this title, or `None` if the page belongs to no tab.
     pub fn of(section: Section, title: &str, caller: &Caller, unused: &[&str]) -> Option<Self> {
-        let is_allowed = |entry: &Entry| entry.section == section && caller.may(entry.need);
+        let is_allowed = |entry: &MenuEntry| entry.section == section && caller.may(entry.need);
         let own_tab = TABS
             .iter()
             .find(|tab| is_allowed(tab) && tab.name == title)

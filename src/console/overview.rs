@@ -95,10 +95,10 @@ impl OverviewPage {
 impl OverviewView {
     fn kind(&self) -> &'static str {
         match self.verdict.state {
-            verdict::State::Ok => "ok",
-            verdict::State::Notice => "info",
-            verdict::State::Degraded => "warn",
-            verdict::State::Failing => "bad",
+            verdict::ClusterHealth::Ok => "ok",
+            verdict::ClusterHealth::Notice => "info",
+            verdict::ClusterHealth::Degraded => "warn",
+            verdict::ClusterHealth::Failing => "bad",
         }
     }
 }
@@ -191,7 +191,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> OverviewView {
 
     let mut verdict = node.verdicts.evaluate(snapshot.as_deref(), &alarms);
     if node.stopping.has_begun() {
-        verdict.state = verdict::State::Degraded;
+        verdict.state = verdict::ClusterHealth::Degraded;
         "This machine takes no new requests, because it is stopping.".clone_into(&mut verdict.text);
     }
 

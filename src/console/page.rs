@@ -24,7 +24,7 @@ use axum::response::{Html, IntoResponse, Response};
 
 use crate::form::stale;
 pub use crate::navigation::Section;
-use crate::navigation::{self, Entry, Tabs};
+use crate::navigation::{self, MenuEntry, Tabs};
 use crate::{advice, show};
 use askama::filters::Safe;
 use ringfort_cluster::survival::Survives;
@@ -316,7 +316,7 @@ impl Page {
     }
 
     /// The sections that the visitor may open.
-    pub fn menu(&self) -> Vec<Entry> {
+    pub fn menu(&self) -> Vec<MenuEntry> {
         if self.observes {
             navigation::menu(&self.caller)
         } else {

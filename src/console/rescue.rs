@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::page::{Refused, Theme, Visit};
 use crate::{asset, crashes, logs, manual, page, show, support};
-use ringfort_diagnostics::doctor::Verdict;
+use ringfort_diagnostics::doctor::CheckVerdict;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
@@ -215,11 +215,11 @@ impl RescueFrame {
 }
 
 /// The CSS class for a verdict.
-pub fn verdict_class(verdict: &Verdict) -> &'static str {
+pub fn verdict_class(verdict: &CheckVerdict) -> &'static str {
     match verdict {
-        Verdict::Ok => "ok",
-        Verdict::Warn => "warn",
-        Verdict::Fail => "bad",
+        CheckVerdict::Ok => "ok",
+        CheckVerdict::Warn => "warn",
+        CheckVerdict::Fail => "bad",
     }
 }
 

@@ -25,7 +25,7 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::ring::health::Health;
-use ringfort_proto::cluster::ring::what_if::Change;
+use ringfort_proto::cluster::ring::what_if::RingChange;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;

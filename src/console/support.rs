@@ -8,7 +8,7 @@ use ringfort_diagnostics::support::Destination;
 use crate::form::Form;
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
-use ringfort_diagnostics::bundle::history::Step;
+use ringfort_diagnostics::bundle::history::BundleStep;
 use ringfort_diagnostics::bundle::{BundleOptions, BundleView};
 use ringfort_hub::view::RequestView;
 use ringfort_node::Node;
@@ -36,7 +36,7 @@ const DONE: &[(&str, &str)] = &[
 struct SupportPage {
     page: Page,
     bundles: Vec<BundleView>,
-    history: Vec<Step>,
+    history: Vec<BundleStep>,
     /// The hub's open request.
     request: Option<RequestView>,
     hub: String,

@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 
 use crate::level_mark::LevelMark;
 use crate::log::kept::LogCache;
-use crate::log::record::{Base, Record};
+use crate::log::record::{Base, RaftRecord};
 use crate::match_index::MatchIndexes;
 use crate::types::{Ballot, EntryId, Members, Types};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
@@ -312,7 +312,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote<u64>) -> Result<(), RaftStorageError> {
         let ballot = Ballot::from(*vote);
-        self.write(vec![Record::Ballot(ballot).seal()]).await?;
+        self.write(vec![RaftRecord::Ballot(ballot).seal()]).await?;
         self.cache.lock().ballot = Some(ballot);
         Ok(())
     }
@@ -345,7 +345,7 @@ impl RaftLogStorage<Types> for Log {
         let (ack, _not_waited_for) = oneshot::channel();
         match self
             .journal
-            .submit(Record::Committed(committed).seal(), ack)
+            .submit(RaftRecord::Committed(committed).seal(), ack)
         {
             // Without this record, the next start only learns the commit index later, from a
             // leader.
@@ -386,7 +386,7 @@ impl RaftLogStorage<Types> for Log {
 
         let records: Vec<_> = entries
             .iter()
-            .map(|entry| Record::Line(entry.into()).seal())
+            .map(|entry| RaftRecord::Line(entry.into()).seal())
             .collect();
         let sizes: Vec<_> = records.iter().map(Vec::len).collect();
         let first = entries.first().map(|entry| entry.log_id.index);
@@ -409,7 +409,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn truncate(&mut self, since: LogId<u64>) -> Result<(), RaftStorageError> {
         self.cache.lock().truncate(since.index);
-        self.write(vec![Record::Truncate { since: since.index }.seal()])
+        self.write(vec![RaftRecord::Truncate { since: since.index }.seal()])
             .await
             .map(drop)
     }
@@ -433,7 +433,7 @@ impl RaftLogStorage<Types> for Log {
 
         // Once the base record is durable, the journal may drop what precedes the oldest position
         // that a replay needs.
-        let sequences = self.write(vec![Record::Base(base).seal()]).await?;
+        let sequences = self.write(vec![RaftRecord::Base(base).seal()]).await?;
         if let Some(position) = self.cache.lock().oldest_needed(&sequences) {
             self.journal.prove(position);
         }

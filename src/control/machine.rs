@@ -161,8 +161,8 @@ impl Machine {
 
 /// Writes an audit entry to the node's log, which may keep it longer than the audit does. All texts
 /// are quoted, so the entry takes one line.
-fn log_audit_entry(entry: &audit::Entry) {
-    let audit::Entry {
+fn log_audit_entry(entry: &audit::AuditEntry) {
+    let audit::AuditEntry {
         seq,
         by,
         what,

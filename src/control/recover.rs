@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::lane::{LaneError, RaftLane};
 use crate::log::SIZES;
 use crate::log::kept::LogCache;
-use crate::log::record::{Base, Record};
+use crate::log::record::{Base, RaftRecord};
 use crate::message::{Comparison, Request, Response, ResponseFrame, Status};
 use crate::snapshot::Snapshot;
 use crate::types::{Ballot, EntryId, LogEntry, Members, MembershipEntry, index_after};
@@ -404,7 +404,7 @@ fn replace(
             node: last.node,
             committed: false,
         });
-        Record::Base(Base {
+        RaftRecord::Base(Base {
             purged: last,
             ballot,
             committed: Some(last),

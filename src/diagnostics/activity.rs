@@ -44,7 +44,7 @@ pub struct Activity {
     /// The activity of each machine that responded.
     pub machines: BTreeMap<NodeId, MachineActivity>,
     /// The events that charts mark, oldest first.
-    pub changes: Vec<Change>,
+    pub changes: Vec<ChartMark>,
     pub sizes: BTreeMap<BucketId, BucketSize>,
     /// The number of partitions that `sizes` does not cover.
     pub uncounted: usize,
@@ -60,7 +60,7 @@ pub struct MachineActivity {
 
 /// A timeline entry that charts mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct ChartMark {
     pub at_ms: u64,
     pub text: String,
 }
@@ -215,7 +215,7 @@ impl Activities {
         activity
     }
 
-    async fn changes_since(&self, span: Duration) -> Vec<Change> {
+    async fn changes_since(&self, span: Duration) -> Vec<ChartMark> {
         let entries = self
             .timeline
             .local_entries((WallTime::now() - span).as_millis())
@@ -224,7 +224,7 @@ impl Activities {
             Kind::named(&entry.kind).is_some_and(|kind| MARKED_KINDS.contains(&kind))
         });
         marked
-            .map(|entry| Change {
+            .map(|entry| ChartMark {
                 at_ms: entry.at_ms(),
                 text: entry.text,
             })

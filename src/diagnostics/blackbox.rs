@@ -536,12 +536,12 @@ mod tests {
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{BOX_BYTES_MAX, BOXES_MAX, CRASH_BYTES_PER_NODE_MAX};
-    use ringfort_observe::logline::Record;
+    use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
-    fn record(n: u64, message_bytes: usize) -> Record {
-        Record {
+    fn record(n: u64, message_bytes: usize) -> LogRecord {
+        LogRecord {
             stamp: Stamp(n),
             node: NodeId(1),
             n,

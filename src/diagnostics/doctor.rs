@@ -32,8 +32,7 @@ const LISTED_KEYS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-#[schemars(rename = "CheckVerdict")]
-pub enum Verdict {
+pub enum CheckVerdict {
     Ok,
     /// The checked part works, but needs attention.
     Warn,
@@ -44,13 +43,13 @@ pub enum Verdict {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Check {
     pub name: String,
-    pub verdict: Verdict,
+    pub verdict: CheckVerdict,
     /// What was found, and what to do.
     pub detail: String,
 }
 
 impl Check {
-    fn new(name: &str, verdict: Verdict, detail: String) -> Self {
+    fn new(name: &str, verdict: CheckVerdict, detail: String) -> Self {
         Self {
             name: name.to_owned(),
             verdict,
@@ -59,15 +58,15 @@ impl Check {
     }
 
     pub fn ok(name: &'static str, detail: impl Into<String>) -> Self {
-        Self::new(name, Verdict::Ok, detail.into())
+        Self::new(name, CheckVerdict::Ok, detail.into())
     }
 
     pub fn warn(name: &'static str, detail: impl Into<String>) -> Self {
-        Self::new(name, Verdict::Warn, detail.into())
+        Self::new(name, CheckVerdict::Warn, detail.into())
     }
 
     pub(crate) fn fail(name: &'static str, detail: impl Into<String>) -> Self {
-        Self::new(name, Verdict::Fail, detail.into())
+        Self::new(name, CheckVerdict::Fail, detail.into())
     }
 }
 
@@ -90,14 +89,14 @@ pub struct Examination {
 
 impl Examination {
     /// Returns the worst verdict of all checks.
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> CheckVerdict {
         let has = |verdict| self.checks.iter().any(|check| check.verdict == verdict);
-        if has(Verdict::Fail) {
-            Verdict::Fail
-        } else if has(Verdict::Warn) {
-            Verdict::Warn
+        if has(CheckVerdict::Fail) {
+            CheckVerdict::Fail
+        } else if has(CheckVerdict::Warn) {
+            CheckVerdict::Warn
         } else {
-            Verdict::Ok
+            CheckVerdict::Ok
         }
     }
 }

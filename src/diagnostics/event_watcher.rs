@@ -18,7 +18,7 @@ use ringfort_cluster::ring;
 use ringfort_control::message;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::event;
-use ringfort_observe::event::presence::{Change, Presence};
+use ringfort_observe::event::presence::{Presence, PresenceChange};
 use ringfort_observe::event::{
     AlarmSnapshot, ClusterSnapshot, Event, Kind, LayoutSnapshot, MemberSnapshot, Repairs,
 };
@@ -181,13 +181,19 @@ fn record_members(snapshot: &ClusterSnapshot) {
 fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
     for (machine, change) in presence.update(snapshot) {
         match change {
-            Change::Down(cause) => tracing::warn!(machine, cause, "another machine is down"),
-            Change::UpAgain => tracing::info!(machine, "another machine is up again"),
-            Change::Stops(how) => tracing::info!(machine, how, "another machine stops as planned"),
-            Change::Leaves => {
+            PresenceChange::Down(cause) => {
+                tracing::warn!(machine, cause, "another machine is down")
+            }
+            PresenceChange::UpAgain => tracing::info!(machine, "another machine is up again"),
+            PresenceChange::Stops(how) => {
+                tracing::info!(machine, how, "another machine stops as planned")
+            }
+            PresenceChange::Leaves => {
                 tracing::info!(machine, "another machine gives away its data and leaves")
             }
-            Change::Left => tracing::info!(machine, "another machine is no member any more"),
+            PresenceChange::Left => {
+                tracing::info!(machine, "another machine is no member any more")
+            }
         }
     }
 }

@@ -18,7 +18,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::logline;
 use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_observe::logline::merge::NodeRecords;
-use ringfort_observe::logline::{Record, merge, text};
+use ringfort_observe::logline::{LogRecord, merge, text};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::dates;
@@ -94,7 +94,7 @@ pub struct LineView {
     /// The name of the node that logged the line.
     pub name: String,
     #[serde(flatten)]
-    pub record: Record,
+    pub record: LogRecord,
 }
 
 /// A node that did not answer.
@@ -273,9 +273,9 @@ impl LogSearch {
             let records = found
                 .lines
                 .iter()
-                .filter_map(|line| Record::parse(&line.0))
+                .filter_map(|line| LogRecord::parse(&line.0))
                 .filter(|record| record.node == node);
-            let records: Vec<Record> = records.map(text::plain_record).collect();
+            let records: Vec<LogRecord> = records.map(text::plain_record).collect();
             damaged += found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
             parts.push(NodeRecords {
                 records,
@@ -298,7 +298,7 @@ impl LogSearch {
 
         let merged = merge::merge(parts, direction, lines_max);
         let newest = merged.records.last().map(|record| record.key().to_string());
-        let view = |record: Record| LineView {
+        let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name(record.node),
             record,

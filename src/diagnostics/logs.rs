@@ -25,9 +25,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
 use ringfort_base::time::{self, Uptime, WallTime};
 use ringfort_base::{flight, module_name};
-use ringfort_observe::flood::{Flood, Verdict};
+use ringfort_observe::flood::{Flood, FloodVerdict};
 use ringfort_observe::logline;
-use ringfort_observe::logline::{Head, Record, text};
+use ringfort_observe::logline::{Head, LogRecord, text};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -100,7 +100,7 @@ pub enum LevelError {
 /// Lines that wait for the disk.
 #[derive(Default)]
 struct RecordQueue {
-    records: VecDeque<Record>,
+    records: VecDeque<LogRecord>,
     bytes: usize,
     /// Lines dropped for lack of room since the writer last emptied the queue.
     dropped: u64,
@@ -209,7 +209,7 @@ pub(crate) fn last_head(reader: &Reader) -> io::Result<Option<Head>> {
 }
 
 /// Appends a record to a log, without flushing it.
-pub(crate) fn append(writer: &mut Writer, record: &Record) -> io::Result<()> {
+pub(crate) fn append(writer: &mut Writer, record: &LogRecord) -> io::Result<()> {
     let line = record.encode();
     writer.append(&read_mark(&line).unwrap_or_default(), &line)?;
     Ok(())
@@ -436,7 +436,7 @@ impl Logs {
     }
 
     /// Decides whether a line of this call site is accepted, and counts those dropped before it.
-    fn admit(&self, metadata: &'static Metadata<'static>) -> Verdict {
+    fn admit(&self, metadata: &'static Metadata<'static>) -> FloodVerdict {
         self.0
             .flood
             .lock()
@@ -444,22 +444,22 @@ impl Logs {
     }
 
     /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
-    pub(super) fn take_waiting(&self) -> Vec<Record> {
+    pub(super) fn take_waiting(&self) -> Vec<LogRecord> {
         let mut queue = self.0.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.records).into()
     }
 
     /// Shows `body` on standard error and queues the record.
-    fn emit(&self, record: Record, body: &str) {
+    fn emit(&self, record: LogRecord, body: &str) {
         self.show(record.level, body);
         self.enqueue(record);
     }
 
-    fn enqueue(&self, record: Record) {
+    fn enqueue(&self, record: LogRecord) {
         let mut queue = self.0.queue.lock();
         // The stamp is taken under the lock, so that stamps rise in the log.
-        let record = Record {
+        let record = LogRecord {
             stamp: self.stamp(),
             ..record
         };
@@ -498,8 +498,8 @@ impl Logs {
         level: Level,
         message: &str,
         fields: BTreeMap<String, String>,
-    ) -> Record {
-        Record {
+    ) -> LogRecord {
+        LogRecord {
             stamp: self.stamp(),
             node: NodeId(0),
             n: 0,
@@ -652,7 +652,7 @@ impl Appender {
 
     /// Returns the next lines, the number of dropped ones, and whether the log is closing. Waits at
     /// most [`LOG_TICK`].
-    fn wait(&mut self) -> (Vec<Record>, u64, bool) {
+    fn wait(&mut self) -> (Vec<LogRecord>, u64, bool) {
         let mut queue = self.logs.0.queue.lock();
         let is_idle = |queue: &mut RecordQueue| {
             queue.records.is_empty() && queue.dropped == 0 && !queue.closing
@@ -666,14 +666,14 @@ impl Appender {
         (batch, std::mem::take(&mut queue.dropped), queue.closing)
     }
 
-    fn write(&mut self, batch: Vec<Record>) {
+    fn write(&mut self, batch: Vec<LogRecord>) {
         if batch.is_empty() {
             return;
         }
 
         let mut lost = 0;
         for record in batch {
-            let line = Record {
+            let line = LogRecord {
                 node: self.node,
                 n: self.next_number,
                 ..record
@@ -724,7 +724,10 @@ impl Appender {
         let lines = supervisor_log::read_from(self.supervisor_bytes);
         self.supervisor_bytes += lines.len() as u64;
 
-        for mut record in lines.split(|byte| *byte == b'\n').filter_map(Record::parse) {
+        for mut record in lines
+            .split(|byte| *byte == b'\n')
+            .filter_map(LogRecord::parse)
+        {
             record
                 .fields
                 .insert("said_at".to_owned(), time::rfc3339(record.stamp.ms()));

@@ -10,7 +10,7 @@ use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::Refusals;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{release, schema};
-use ringfort_cluster::handoff::{Handoff, Progress};
+use ringfort_cluster::handoff::{Handoff, PullProgress};
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
 use ringfort_observe::alarm::AlarmDocument;
@@ -173,7 +173,7 @@ impl StatusReporter {
                 .lists()
                 .any(|list| list.owners.iter().any(|owner| !list.is_synced(*owner)))
         };
-        let Progress {
+        let PullProgress {
             partitions, bytes, ..
         } = self.handoff.progress();
 

@@ -57,7 +57,7 @@ pub struct Summary {
     /// The time until the next summary; null if the site sends none.
     pub every_s: Option<u64>,
     /// The verdict of the overview.
-    pub health: verdict::State,
+    pub health: verdict::ClusterHealth,
     pub target: String,
     /// The releases that the site's machines run, oldest first.
     pub releases: Vec<String>,
@@ -173,7 +173,7 @@ impl Summary {
             cluster: cluster.to_string(),
             at: WallTime::now().rfc3339(),
             every_s: None,
-            health: verdict::State::Failing,
+            health: verdict::ClusterHealth::Failing,
             target: TARGET.to_owned(),
             releases: vec![release::own().to_owned()],
             app: None,

@@ -28,9 +28,9 @@ use ringfort_base::search::Phrase;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
-use ringfort_observe::logline::Record;
+use ringfort_observe::logline::LogRecord;
 use ringfort_observe::timeline;
-use ringfort_observe::timeline::{Entry, Linked};
+use ringfort_observe::timeline::{Linked, TimelineEntry};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::facts::{self, EventFacts};
@@ -164,7 +164,7 @@ impl Filter {
             && self.matches_content(entry)
     }
 
-    fn matches_content(&self, entry: &Entry) -> bool {
+    fn matches_content(&self, entry: &TimelineEntry) -> bool {
         self.kind.as_ref().is_none_or(|kind| *kind == entry.kind) && self.phrase.is_in(&entry.text)
     }
 
@@ -224,8 +224,8 @@ pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
     black_box: Arc<BlackBox>,
-    sender: mpsc::Sender<Record>,
-    queue: Mutex<Option<mpsc::Receiver<Record>>>,
+    sender: mpsc::Sender<LogRecord>,
+    queue: Mutex<Option<mpsc::Receiver<LogRecord>>>,
     /// The latest events. They serve the event stream, and also timeline requests if the directory
     /// on disk is gone or hidden.
     recent: Mutex<RecentEvents>,
@@ -263,7 +263,7 @@ impl Timeline {
             while let Ok(next) = queue.try_recv() {
                 records.push(next);
             }
-            let is_stop = |record: &Record| {
+            let is_stop = |record: &LogRecord| {
                 record
                     .fields
                     .get("kind")
@@ -397,7 +397,7 @@ impl Timeline {
     }
 
     /// This node's entries since `since_ms`, oldest first.
-    pub(crate) async fn local_entries(&self, since_ms: u64) -> Vec<Entry> {
+    pub(crate) async fn local_entries(&self, since_ms: u64) -> Vec<TimelineEntry> {
         let lines = self
             .timeline_response(None, since_ms, Filter::default().until_ms)
             .await;
@@ -446,7 +446,7 @@ impl Timeline {
             // A full page may lack older entries, so the merged list is complete only from the
             // latest start of such a page.
             let cut_ms = full_pages
-                .filter_map(|node_entries| node_entries.iter().map(Entry::at_ms).min())
+                .filter_map(|node_entries| node_entries.iter().map(TimelineEntry::at_ms).min())
                 .max();
             entries.extend(
                 page.into_iter()
@@ -484,7 +484,7 @@ impl Timeline {
         since_ms: u64,
         until_ms: u64,
         unanswered: &mut BTreeMap<NodeId, String>,
-    ) -> Vec<Vec<Entry>> {
+    ) -> Vec<Vec<TimelineEntry>> {
         let responses = move |of| async move {
             let request = DiagnosisRequest::Timeline {
                 of,
@@ -524,7 +524,7 @@ impl Timeline {
 }
 
 /// Converts an event to the form that it has on disk and between nodes.
-fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
+fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> LogRecord {
     let event = numbered.event.clone();
     let text = match numbered.lost_before {
         0 => event.text,
@@ -536,7 +536,7 @@ fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
         seq: numbered.seq,
     };
 
-    let entry = Entry {
+    let entry = TimelineEntry {
         id: id.to_string(),
         stamp: numbered.stamp,
         reporter,
@@ -566,19 +566,19 @@ fn newest_page(stored: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
 }
 
 /// Parses the entries of `node`. Skips invalid lines and those of other nodes.
-fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<Entry> {
+fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<TimelineEntry> {
     let records = lines
         .iter()
         .take(TIMELINE_PAGE_MAX)
-        .filter_map(|line| Record::parse(&line.0));
+        .filter_map(|line| LogRecord::parse(&line.0));
     records
         .filter(|record| record.node == node)
-        .filter_map(Entry::of_record)
+        .filter_map(TimelineEntry::of_record)
         .collect()
 }
 
 /// Appends and syncs the records, and returns the writer. Opens it first if `log` is `None`.
-fn append_records(log: Option<Writer>, dir: &Path, records: &[Record]) -> io::Result<Writer> {
+fn append_records(log: Option<Writer>, dir: &Path, records: &[LogRecord]) -> io::Result<Writer> {
     let mut log = match log {
         Some(log) => log,
         None => Writer::open(dir, BOUNDS, logs::read_mark)?,

@@ -38,7 +38,7 @@ const NOTABLE_SHARE_MIN: f64 = 0.01;
 )]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "VerdictState")]
-pub enum State {
+pub enum ClusterHealth {
     Ok,
     Notice,
     Degraded,
@@ -51,7 +51,7 @@ pub struct Verdict {
     /// `failing`: requests fail, every machine is drained, or an alarm is critical. `degraded`:
     /// requests are slow, background work fails, or there is another alarm. `notice`: a few
     /// requests fail, traffic has changed or is unknown, or a machine has crashed.
-    pub state: State,
+    pub state: ClusterHealth,
     /// The verdict as text. Its first sentence states whether requests succeed.
     pub text: String,
     /// What fails, is slow or has changed, with failures first.
@@ -90,7 +90,7 @@ struct Evidence<'e> {
 /// The conclusion that is drawn from one part of the evidence.
 #[derive(Debug, Clone)]
 struct Assessment {
-    state: State,
+    state: ClusterHealth,
     /// One sentence on whether requests succeed.
     requests: String,
     has_failures: bool,
@@ -116,7 +116,7 @@ impl Verdicts {
 
     /// Returns only the state. This is cheaper than [`Self::current`], because the state does not
     /// depend on what other machines' alarms are about.
-    pub async fn state(&self) -> State {
+    pub async fn state(&self) -> ClusterHealth {
         self.evaluate(self.trends.snapshot().await.as_deref(), &self.alarms.list())
             .state
     }
@@ -125,10 +125,10 @@ impl Verdicts {
     pub async fn prometheus(&self) -> String {
         let current = self.state().await;
         let states = [
-            (State::Ok, "ok"),
-            (State::Notice, "notice"),
-            (State::Degraded, "degraded"),
-            (State::Failing, "failing"),
+            (ClusterHealth::Ok, "ok"),
+            (ClusterHealth::Notice, "notice"),
+            (ClusterHealth::Degraded, "degraded"),
+            (ClusterHealth::Failing, "failing"),
         ];
         let samples = states.map(|(state, name)| {
             format!(
@@ -167,7 +167,7 @@ impl Verdicts {
 }
 
 impl Assessment {
-    fn new(state: State, requests: impl Into<String>) -> Self {
+    fn new(state: ClusterHealth, requests: impl Into<String>) -> Self {
         Self {
             state,
             requests: requests.into(),
@@ -189,9 +189,9 @@ impl Evidence<'_> {
 
         if let Some(summary) = self.summarize_alarms() {
             state = state.max(if self.has_critical_alarm() {
-                State::Failing
+                ClusterHealth::Failing
             } else {
-                State::Degraded
+                ClusterHealth::Degraded
             });
             sentences.push(format!("{summary}."));
         }
@@ -200,7 +200,7 @@ impl Evidence<'_> {
         let is_failure = self
             .counts
             .as_ref()
-            .is_some_and(|counts| counts.state > State::Notice);
+            .is_some_and(|counts| counts.state > ClusterHealth::Notice);
         if let Some(remark) = remark
             && (is_failure || self.alarms.is_empty())
         {
@@ -208,10 +208,10 @@ impl Evidence<'_> {
         }
 
         if let Some(crash) = self.crash {
-            state = state.max(State::Notice);
+            state = state.max(ClusterHealth::Notice);
             sentences.push(format!("{} has crashed within the last day.", crash.name));
         }
-        if state == State::Ok && !has_failures {
+        if state == ClusterHealth::Ok && !has_failures {
             sentences.push("All is well.".to_owned());
         }
 
@@ -230,10 +230,14 @@ impl Evidence<'_> {
     /// only if no other evidence contradicts them.
     fn assess_requests(&self) -> Assessment {
         let has_alarm = |code| self.alarms.iter().any(|alarm| alarm.code == code);
-        let unknown =
-            || Assessment::new(State::Notice, "Whether requests succeed is not known yet.");
+        let unknown = || {
+            Assessment::new(
+                ClusterHealth::Notice,
+                "Whether requests succeed is not known yet.",
+            )
+        };
         let counted = self.counts.clone().unwrap_or_else(unknown);
-        let overridden = |state: State, text: &str| Assessment {
+        let overridden = |state: ClusterHealth, text: &str| Assessment {
             state: state.max(counted.state),
             requests: text.to_owned(),
             ..counted.clone()
@@ -241,38 +245,38 @@ impl Evidence<'_> {
 
         if self.has_left {
             overridden(
-                State::Failing,
+                ClusterHealth::Failing,
                 "Requests to this machine fail, because it is no longer a member of the cluster.",
             )
-        } else if counted.state == State::Failing {
+        } else if counted.state == ClusterHealth::Failing {
             counted
         } else if has_alarm(Code::NoQuorum) {
             overridden(
-                State::Failing,
+                ClusterHealth::Failing,
                 "Requests fail, because too few machines are up.",
             )
         } else if let Some(machine) = self.uncounted_machine_that_refuses() {
             overridden(
-                State::Failing,
+                ClusterHealth::Failing,
                 &format!("Requests fail on {machine}, whose counts do not arrive."),
             )
         } else if self.all_drained {
             overridden(
-                State::Failing,
+                ClusterHealth::Failing,
                 "Requests through a load balancer fail, because every machine that is up is drained.",
             )
         } else if counted.has_failures {
             counted
         } else if has_alarm(Code::AccessRefused) || has_alarm(Code::RequestsRefused) {
-            overridden(State::Degraded, "Some requests are refused.")
+            overridden(ClusterHealth::Degraded, "Some requests are refused.")
         } else if has_alarm(Code::AppFailing) || self.has_critical_alarm() {
-            overridden(State::Degraded, "Requests may fail.")
+            overridden(ClusterHealth::Degraded, "Requests may fail.")
         } else if self.uncounted.is_empty() {
             counted
         } else {
             let known = counted.requests.trim_end_matches('.');
             overridden(
-                State::Notice,
+                ClusterHealth::Notice,
                 &format!(
                     "{known}; the counts of {} are missing.",
                     self.uncounted.join(", ")
@@ -362,19 +366,30 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     };
     let requests = match impact {
         Some(Impact::RequestsFail) if minute.failures > 0.0 => {
-            failing(State::Failing, &format!("Requests fail: {share}."))
+            failing(ClusterHealth::Failing, &format!("Requests fail: {share}."))
         }
-        Some(Impact::RequestsFail) => {
-            failing(State::Failing, "Requests have failed in the last minutes.")
-        }
-        Some(Impact::RequestsSlow) => failing(State::Degraded, "Requests are slow."),
-        _ if is_notable => failing(State::Notice, &format!("Some requests fail: {share}.")),
-        Some(Impact::ClientRefused) => {
-            failing(State::Notice, "Some requests of a client are refused.")
-        }
-        _ if has_few_failures => failing(State::Ok, &format!("Some requests failed: {share}.")),
-        _ if minute.calls > 0.0 => Assessment::new(State::Ok, "Requests succeed."),
-        _ => Assessment::new(State::Ok, "No request was counted in the last minute."),
+        Some(Impact::RequestsFail) => failing(
+            ClusterHealth::Failing,
+            "Requests have failed in the last minutes.",
+        ),
+        Some(Impact::RequestsSlow) => failing(ClusterHealth::Degraded, "Requests are slow."),
+        _ if is_notable => failing(
+            ClusterHealth::Notice,
+            &format!("Some requests fail: {share}."),
+        ),
+        Some(Impact::ClientRefused) => failing(
+            ClusterHealth::Notice,
+            "Some requests of a client are refused.",
+        ),
+        _ if has_few_failures => failing(
+            ClusterHealth::Ok,
+            &format!("Some requests failed: {share}."),
+        ),
+        _ if minute.calls > 0.0 => Assessment::new(ClusterHealth::Ok, "Requests succeed."),
+        _ => Assessment::new(
+            ClusterHealth::Ok,
+            "No request was counted in the last minute.",
+        ),
     };
 
     // The handler may survive the failure of a server or a bucket, and then no job or timer is
@@ -385,17 +400,21 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     let is_flood = view.changes.iter().all(|change| change.change == "floods");
     let (state, remark) = match impact {
         Some(Impact::WorkFails) if is_background_work => {
-            (State::Degraded, "Background work fails.")
+            (ClusterHealth::Degraded, "Background work fails.")
         }
         Some(Impact::WorkSlow) if is_background_work => {
-            (State::Degraded, "Background work is slow.")
+            (ClusterHealth::Degraded, "Background work is slow.")
         }
-        Some(Impact::WorkFails) => (State::Degraded, "Calls that the app makes fail."),
-        Some(Impact::WorkSlow) => (State::Degraded, "Calls that the app makes are slow."),
-        Some(Impact::Changed) if is_flood => {
-            (State::Notice, "Many requests find nothing or conflict.")
-        }
-        Some(Impact::Changed) => (State::Notice, "Traffic has changed."),
+        Some(Impact::WorkFails) => (ClusterHealth::Degraded, "Calls that the app makes fail."),
+        Some(Impact::WorkSlow) => (
+            ClusterHealth::Degraded,
+            "Calls that the app makes are slow.",
+        ),
+        Some(Impact::Changed) if is_flood => (
+            ClusterHealth::Notice,
+            "Many requests find nothing or conflict.",
+        ),
+        Some(Impact::Changed) => (ClusterHealth::Notice, "Traffic has changed."),
         Some(Impact::RequestsFail | Impact::RequestsSlow | Impact::ClientRefused) | None => {
             return requests;
         }

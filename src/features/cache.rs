@@ -23,7 +23,9 @@ use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::cache::{Ask, ComputationId, LastDrop, Leases, SOURCES_MAX, State, Ticket};
+use ringfort_proto::cache::{
+    Ask, ComputationId, LastDrop, Leases, SOURCES_MAX, SourcesDigest, Ticket,
+};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::coding;
 use ringfort_runtime::Runtime;
@@ -78,7 +80,7 @@ impl CacheQuery {
 /// began. The result is stored only if the sources are unchanged and it was not dropped again.
 #[derive(Clone, Copy)]
 pub struct ComputationBasis {
-    state: State,
+    state: SourcesDigest,
     last_drop: Option<LastDrop>,
 }
 
@@ -213,7 +215,7 @@ impl Cache {
     }
 
     /// Reads all sources, and returns a digest of their versions.
-    async fn source_state(&self, query: &CacheQuery) -> Result<State, NodeError> {
+    async fn source_state(&self, query: &CacheQuery) -> Result<SourcesDigest, NodeError> {
         let reads = query.sources.iter().map(|(bucket, key)| async move {
             let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
             let object = self.keys.read_key(&index_key, None).await?;
@@ -229,7 +231,7 @@ impl Cache {
         });
 
         let sources = try_join_all(reads).await?.concat();
-        Ok(State::of(
+        Ok(SourcesDigest::of(
             sources
                 .iter()
                 .map(|(index_key, object)| (index_key, object.as_deref())),

@@ -28,7 +28,7 @@ use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::files::{
-    Chunk, Edit, Extent, KEY_BYTES_MAX, Precondition, Refusal, Row, Version,
+    Chunk, Edit, Extent, FileMetadata, KEY_BYTES_MAX, Precondition, Refusal, Version,
 };
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling, apply};
@@ -124,10 +124,10 @@ impl FileRef {
 }
 
 /// Decodes a file's row from its stored value. A missing value gives an empty row.
-pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
+pub fn decode_stored_row(value: Option<&Sibling>) -> Result<FileMetadata, NodeError> {
     value
         .and_then(|value| value.live(0))
-        .map_or_else(|| Ok(Row::default()), |(_, body)| decode_row(body))
+        .map_or_else(|| Ok(FileMetadata::default()), |(_, body)| decode_row(body))
 }
 
 /// Derives the id of a write from its idempotency key and its effect. The row that it writes
@@ -140,8 +140,8 @@ fn operation_name(idempotency: &[u8], effect: &[u8]) -> OpId {
     ])))
 }
 
-fn decode_row(body: &Blob) -> Result<Row, NodeError> {
-    Row::decode(&body.0).map_err(|error| corrupt(format!("no row of a file: {error}")))
+fn decode_row(body: &Blob) -> Result<FileMetadata, NodeError> {
+    FileMetadata::decode(&body.0).map_err(|error| corrupt(format!("no row of a file: {error}")))
 }
 
 pub fn refusal_to_error(refusal: Refusal) -> NodeError {
@@ -311,7 +311,7 @@ impl Files {
         Ok(FilePage { files, next })
     }
 
-    async fn read_row(&self, file: &FileRef) -> Result<Row, NodeError> {
+    async fn read_row(&self, file: &FileRef) -> Result<FileMetadata, NodeError> {
         decode_stored_row(
             Box::pin(self.keys.strong().read(&file.row_key()))
                 .await?
@@ -321,7 +321,11 @@ impl Files {
 
     /// Edits a row. The chunks of uploads that the edit removes are deleted in the background.
     /// Returns the new row.
-    async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
+    async fn edit(
+        self: &Arc<Self>,
+        file: &FileRef,
+        edit: &Edit,
+    ) -> Result<FileMetadata, NodeError> {
         self.edit_once(file, edit, None).await
     }
 
@@ -331,7 +335,7 @@ impl Files {
         file: &FileRef,
         edit: &Edit,
         name: Option<OpId>,
-    ) -> Result<Row, NodeError> {
+    ) -> Result<FileMetadata, NodeError> {
         let (old, new) = self.compare_and_set(file, edit, name).await?;
         self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
@@ -344,7 +348,7 @@ impl Files {
         file: &FileRef,
         edit: &Edit,
         name: Option<OpId>,
-    ) -> Result<(Row, Row), NodeError> {
+    ) -> Result<(FileMetadata, FileMetadata), NodeError> {
         let key = file.row_key();
         let mut retries = Retries::default();
         loop {

@@ -33,7 +33,7 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::table::Table;
-use ringfort_proto::presence::{self, Intent, Row, TTL_MS_MAX, TTL_MS_MIN, Write};
+use ringfort_proto::presence::{self, Intent, PresenceClaim, TTL_MS_MAX, TTL_MS_MIN, Write};
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::worker::{Wake, Worker};
 use ringfort_store::partition::open::DiskStore;
@@ -212,7 +212,7 @@ impl Presence {
             tracked.check_capacity(id, caller.share.as_deref())?;
         }
 
-        let row = Row {
+        let row = PresenceClaim {
             node: self.cluster.who.node,
             ttl_ms,
             since_ms: WallTime::now().as_millis(),
@@ -302,7 +302,7 @@ impl Presence {
         tracked: &TrackedBucket,
         id: &str,
         intent: Intent,
-    ) -> Result<Option<Vec<Row>>, NodeError> {
+    ) -> Result<Option<Vec<PresenceClaim>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
         let Some(Write { replaces, row }) =
@@ -311,14 +311,14 @@ impl Presence {
             return Ok(None);
         };
 
-        let put = |row: Row| put_action("", Blob(row.encode().into()));
+        let put = |row: PresenceClaim| put_action("", Blob(row.encode().into()));
         let bucket = presence::rows_bucket(tracked.bucket);
         let action = row.map_or(Action::Delete, put);
         self.keys
             .replace_internal(&bucket, &key, action, replaces)
             .await?;
         self.writes.fetch_add(1, Ordering::Relaxed);
-        Ok(Some(Row::all_of(&stored)))
+        Ok(Some(PresenceClaim::all_of(&stored)))
     }
 }
 

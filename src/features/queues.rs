@@ -42,8 +42,8 @@ use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, Receipt, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{LeaseTerms, NewJob, Reply, Report, Step};
+use ringfort_proto::queue::row::QueueRow;
+use ringfort_proto::queue::step::{LeaseTerms, NewJob, QueueStep, Reply, Report};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, UNGROUPED_PREFIX};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::admission::Permits;
@@ -175,7 +175,7 @@ impl Queues {
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
             due: DueRows::new(runtime, keys.clone(), |_, value| {
-                Row::decode(value).is_some()
+                QueueRow::decode(value).is_some()
             }),
             keys,
             watches,
@@ -245,7 +245,7 @@ impl Queues {
     }
 
     /// Applies a step to a row through consensus, and turns rejections into errors.
-    async fn apply_step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
+    async fn apply_step(&self, key: &IndexKey, step: QueueStep) -> Result<Reply, NodeError> {
         self.cluster.wait_for_time().await?;
         match self.keys.strong().step(key, step).await? {
             Reply::Full => Err(NodeError::GroupFull),
@@ -292,12 +292,12 @@ impl Queues {
             .as_ref()
             .and_then(|it| it.live(0))
             .map_or(&[][..], |(_, body)| &body.0);
-        let completes_job = |row: Row| {
+        let completes_job = |row: QueueRow| {
             row.jobs
                 .iter()
                 .any(|job| done.is_some() && job.take == done && !job.failed)
         };
-        if row.len() <= UNCHARGED_ROW_BYTES || Row::decode(row).is_some_and(completes_job) {
+        if row.len() <= UNCHARGED_ROW_BYTES || QueueRow::decode(row).is_some_and(completes_job) {
             return Ok(());
         }
         share.admit_write(row.len() - UNCHARGED_ROW_BYTES)
@@ -365,10 +365,10 @@ impl Queues {
         let reply = match (parent_run, options.device) {
             (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
             (None, Some(device)) => {
-                self.apply_step(&row_key, Step::PutByDevice(job, device))
+                self.apply_step(&row_key, QueueStep::PutByDevice(job, device))
                     .await?
             }
-            (None, None) => self.apply_step(&row_key, Step::Put(job)).await?,
+            (None, None) => self.apply_step(&row_key, QueueStep::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else {
@@ -433,13 +433,13 @@ impl Queues {
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
         let ends_try = is_failure || matches!(report, Report::Done);
         let step = match next {
-            Some(next) => Step::ReportAndTake {
+            Some(next) => QueueStep::ReportAndTake {
                 job: id.job,
                 take: *take,
                 report,
                 next,
             },
-            None => Step::Report {
+            None => QueueStep::Report {
                 job: id.job,
                 take: *take,
                 report,
@@ -490,7 +490,7 @@ impl Queues {
 
     /// Advances a row to the current time, then archives or purges its dead jobs.
     async fn advance_row(self: Arc<Self>, key: IndexKey) {
-        if self.apply_step(&key, Step::Advance).await.is_ok() {
+        if self.apply_step(&key, QueueStep::Advance).await.is_ok() {
             let _retried_by_next_search = Box::pin(self.archive_or_purge(&key)).await;
         }
     }

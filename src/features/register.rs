@@ -29,7 +29,7 @@ use ringfort_proto::kv::object::{Action, Sibling};
 use ringfort_proto::kv::partition;
 use ringfort_proto::paxos::operation;
 use ringfort_proto::refusal::Reason;
-use ringfort_proto::register::Row;
+use ringfort_proto::register::RegisterRow;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::Runtime;
@@ -108,7 +108,7 @@ struct FoundRow {
     floor: u64,
     /// The ETag of the row, or `None` if the id has no row yet.
     etag: Option<String>,
-    row: Row,
+    row: RegisterRow,
 }
 
 /// Returns the register's fence floor. Fences up to the floor are void.

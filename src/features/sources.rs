@@ -15,7 +15,7 @@ use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
 use ringfort_proto::sources::definition::{Definition, Document, invalid};
 use ringfort_proto::sources::state::{Put, SourceCommand};
-use ringfort_proto::tasks::state::Change;
+use ringfort_proto::tasks::state::TaskChange;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -136,8 +136,11 @@ impl Sources {
                 "runs",
                 Command::Source(SourceCommand::Run { name: owned, at_ms }),
             ),
-            TaskAction::Pause => ("pauses", Command::Task(Change::Pause.of(name))),
-            TaskAction::Resume => ("resumes", Command::Task(Change::Resume { at_ms }.of(name))),
+            TaskAction::Pause => ("pauses", Command::Task(TaskChange::Pause.of(name))),
+            TaskAction::Resume => (
+                "resumes",
+                Command::Task(TaskChange::Resume { at_ms }.of(name)),
+            ),
             TaskAction::Remove => (
                 "removes",
                 Command::Source(SourceCommand::Remove { name: owned }),

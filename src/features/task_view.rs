@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use ringfort_base::api_enum;
 use ringfort_base::{schema, time};
 use ringfort_proto::tasks::definition::{Document, On};
-use ringfort_proto::tasks::ledger::{Row, Try};
+use ringfort_proto::tasks::ledger::{LedgerRow, Try};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::state::{Run, Task};
 
@@ -121,7 +121,7 @@ impl RunView {
         }
     }
 
-    pub(crate) fn of_row(row: &Row, node: Option<String>) -> Self {
+    pub(crate) fn of_row(row: &LedgerRow, node: Option<String>) -> Self {
         let begun = Self::new(row.ticks.first_ms, row.by_hand, row.last_try.as_ref());
         Self {
             ticks: row.ticks.count,

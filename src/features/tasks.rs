@@ -25,10 +25,10 @@ use ringfort_proto::refusal::Reason;
 use ringfort_proto::register;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::{Document, On};
-use ringfort_proto::tasks::ledger::{End, Outcome};
+use ringfort_proto::tasks::ledger::{End, LedgerOutcome};
 use ringfort_proto::tasks::program::{Holder, Life, Program};
 use ringfort_proto::tasks::scheduler::{Lease, TaskRequest, TaskResponse};
-use ringfort_proto::tasks::state::{Change, FENCE_JUMP, TaskCommand, Tasks};
+use ringfort_proto::tasks::state::{FENCE_JUMP, TaskChange, TaskCommand, Tasks};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -204,9 +204,9 @@ impl TaskService {
     ) -> Result<(), NodeError> {
         let at_ms = self.cluster.time_ms();
         let command = match action {
-            TaskAction::Run => Change::RunNow { at_ms }.of(name),
-            TaskAction::Pause => Change::Pause.of(name),
-            TaskAction::Resume => Change::Resume { at_ms }.of(name),
+            TaskAction::Run => TaskChange::RunNow { at_ms }.of(name),
+            TaskAction::Pause => TaskChange::Pause.of(name),
+            TaskAction::Resume => TaskChange::Resume { at_ms }.of(name),
             TaskAction::Remove => TaskCommand::Remove {
                 name: name.to_owned(),
             },
@@ -314,12 +314,12 @@ impl TaskService {
         &self,
         name: &str,
         fence: u64,
-        outcome: Outcome,
+        outcome: LedgerOutcome,
         note: &str,
     ) -> Result<(), NodeError> {
         let end = End::new(outcome, note, self.cluster.time_ms());
         self.dispatcher_of(name)
-            .commit(Change::Report { fence, end }.of(name))
+            .commit(TaskChange::Report { fence, end }.of(name))
             .await
     }
 

@@ -60,7 +60,7 @@ struct WatchedBucket {
 
 #[derive(Default)]
 struct Clients {
-    audience: Audience<Arc<event::Change>, watch::Sender<()>>,
+    audience: Audience<Arc<event::KeyChange>, watch::Sender<()>>,
     /// The driver's last read of each key that requests wait for.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
     /// When the last of those requests ended.
@@ -75,7 +75,7 @@ impl Clients {
             .sum()
     }
 
-    fn publish(&mut self, key: &[u8], change: event::Change, now_ms: u64) {
+    fn publish(&mut self, key: &[u8], change: event::KeyChange, now_ms: u64) {
         let bytes = change.approx_size();
         self.audience
             .publish(key, Arc::new(change), bytes, now_ms, |signal| {

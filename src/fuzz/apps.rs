@@ -65,20 +65,20 @@ pub fn apps(bytes: &[u8]) {
 /// Parses the bytes as stored rows, ids and short settings. Queue rows and job ids must survive a
 /// round trip.
 pub fn rows(bytes: &[u8]) {
-    if let Some(mut row) = queue::row::Row::decode(bytes) {
+    if let Some(mut row) = queue::row::QueueRow::decode(bytes) {
         row.advance(1_800_000_000_000);
         assert!(
             row.encode()
-                .is_none_or(|written| queue::row::Row::decode(&written) == Some(row))
+                .is_none_or(|written| queue::row::QueueRow::decode(&written) == Some(row))
         );
     }
     let _any = (
         queue::row::Head::decode(bytes),
-        app::row::Row::decode(bytes),
+        app::row::ObjectRow::decode(bytes),
         files::Chunk::parse(bytes),
     );
     let _any = (
-        files::Row::decode(bytes),
+        files::FileMetadata::decode(bytes),
         History::decode(bytes).map(|it| trends::find(&Merged::of(&[it]))),
     );
 

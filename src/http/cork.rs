@@ -24,10 +24,10 @@ tokio::task_local! {
 
 /// Holds back the writes of one connection.
 #[derive(Clone, Default)]
-pub struct Cork(Arc<Mutex<State>>);
+pub struct Cork(Arc<Mutex<CorkState>>);
 
 #[derive(Default)]
-struct State {
+struct CorkState {
     holds: usize,
     /// A hold has ended since the last write, so the connection may have more frames than it has
     /// buffered.

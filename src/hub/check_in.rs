@@ -273,8 +273,10 @@ impl Hub {
             check_in: Some(details),
             ..self.summaries.collect().await
         };
-        self.has_reported_failing
-            .store(summary.health == verdict::State::Failing, Ordering::Relaxed);
+        self.has_reported_failing.store(
+            summary.health == verdict::ClusterHealth::Failing,
+            Ordering::Relaxed,
+        );
         self.summaries.encode(&summary).await
     }
 

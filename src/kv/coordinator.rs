@@ -9,7 +9,7 @@ use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
-use ringfort_proto::message::{Ended, Failure};
+use ringfort_proto::message::{Ended, ForwardFailure};
 use ringfort_runtime::control::view::{View, rule};
 use ringfort_runtime::error::NodeError;
 
@@ -103,21 +103,21 @@ pub fn to_ended(result: Result<CompletedWrite, NodeError>) -> Ended {
     clippy::wildcard_enum_match_arm,
     reason = "whatever else it is: nothing was stored, and another try may go well"
 )]
-fn to_failure(error: NodeError) -> Failure {
+fn to_failure(error: NodeError) -> ForwardFailure {
     let to_u8 = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
     match error {
-        NodeError::Refused(refusal) => Failure::Refused(refusal),
-        NodeError::DiskFull { reserve_mib } => Failure::DiskFull { reserve_mib },
+        NodeError::Refused(refusal) => ForwardFailure::Refused(refusal),
+        NodeError::DiskFull { reserve_mib } => ForwardFailure::DiskFull { reserve_mib },
         NodeError::NoSpace | NodeError::NoFiles { .. } | NodeError::FilesGone => {
-            Failure::DiskFull { reserve_mib: 0 }
+            ForwardFailure::DiskFull { reserve_mib: 0 }
         }
-        NodeError::TooLarge { len } => Failure::TooLarge { len: len as u64 },
-        NodeError::LogFull => Failure::LogFull,
-        NodeError::Corrupt { detail } => Failure::Corrupt(detail),
-        NodeError::TooFewOwners { answered, need } => Failure::NoQuorum {
+        NodeError::TooLarge { len } => ForwardFailure::TooLarge { len: len as u64 },
+        NodeError::LogFull => ForwardFailure::LogFull,
+        NodeError::Corrupt { detail } => ForwardFailure::Corrupt(detail),
+        NodeError::TooFewOwners { answered, need } => ForwardFailure::NoQuorum {
             answered: to_u8(answered),
             need: to_u8(need),
         },
-        _ => Failure::Busy,
+        _ => ForwardFailure::Busy,
     }
 }

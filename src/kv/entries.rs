@@ -8,7 +8,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::Keys;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
@@ -79,7 +79,7 @@ impl Keys {
         &self,
         to: (BucketId, Addressees),
         partition: PartitionId,
-        change: &Change,
+        change: &LoggedChange,
     ) -> LogEntry {
         let id = self.next_entry(to, partition, change.logged_ms);
         let mut context = Context::new();

@@ -15,7 +15,7 @@ use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{Depth, Entry, Way, key_before};
+use ringfort_proto::kv::rows::{Depth, KeyedObject, Way, key_before};
 use ringfort_runtime::error::NodeError;
 
 pub mod here;
@@ -238,7 +238,7 @@ impl Keys {
         let mut values = Vec::new();
         let wall_ms = WallTime::now().as_millis();
 
-        let take = |entry: Entry, listed| {
+        let take = |entry: KeyedObject, listed| {
             if keys.len() == limit {
                 return Offer::PageFull;
             }
@@ -275,7 +275,7 @@ impl Keys {
         } else {
             Depth::Brief
         };
-        let take = |entry: Entry, listed| {
+        let take = |entry: KeyedObject, listed| {
             if found.push(listed, Arc::new(entry.object)) {
                 Offer::Taken
             } else {
@@ -302,7 +302,7 @@ impl Keys {
 
         let mut found = Found::new(limit, true);
         let mut read = 0;
-        let take = |entry: Entry, listed| {
+        let take = |entry: KeyedObject, listed| {
             let is_hit = test(entry.key(), &entry.object);
             if is_hit && !found.push(listed, Arc::new(entry.object)) {
                 return Offer::PageFull;
@@ -329,7 +329,7 @@ impl Keys {
         bucket: BucketId,
         (range, end): (Range, Option<Vec<u8>>),
         (depth, limit): (Depth, usize),
-        mut take: impl FnMut(Entry, Listed) -> Offer,
+        mut take: impl FnMut(KeyedObject, Listed) -> Offer,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let permit = Arc::new(self.0.permits.wait_for_list_permit().await?);
         let deadline = SteadyTime::now() + OPERATION_BUDGET;

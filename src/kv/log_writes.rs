@@ -7,9 +7,9 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::{Addressees, Segment};
-use ringfort_proto::change_log::progress::Progress;
+use ringfort_proto::change_log::progress::DeliveryProgress;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
@@ -28,7 +28,7 @@ impl Keys {
         &self,
         to: (BucketId, Addressees),
         bucket: BucketId,
-        change: Change,
+        change: LoggedChange,
     ) -> Result<(), NodeError> {
         let id = self.next_entry(
             to,
@@ -44,7 +44,7 @@ impl Keys {
         &self,
         view: &View,
         bucket: BucketId,
-        change: Change,
+        change: LoggedChange,
     ) -> Result<(), NodeError> {
         let Some(to) = view.log_of(bucket) else {
             return Ok(());
@@ -58,7 +58,7 @@ impl Keys {
     pub async fn save_progress(
         &self,
         segment: Segment,
-        progress: &Progress,
+        progress: &DeliveryProgress,
         replaced: Context,
     ) -> Result<(), NodeError> {
         self.write_to_log(

@@ -14,7 +14,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
-use ringfort_proto::kv::map::patch::{self, Change, Patch};
+use ringfort_proto::kv::map::patch::{self, FieldChange, Patch};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Object};
 
@@ -47,7 +47,7 @@ fn is_strong(patch: &Patch, names: Option<&BTreeSet<String>>) -> Result<bool, No
 
     match merged
         .iter()
-        .find(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
+        .find(|(_, change)| matches!(change, FieldChange::Add { least, most, .. } if least.or(*most).is_some()))
     {
         Some((path, _)) => Err(NodeError::BadPatch(format!(
             "{} is not strong, so no machine could keep `least` or `most`; create the bucket with `--field NAME=strong`",

@@ -10,14 +10,14 @@ use ringfort_base::id::{BucketId, Incarnation, NodeId};
 use ringfort_base::limits::{KEYED_OP_TTL, OP_ID_GRACE};
 use ringfort_base::rng;
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::change_log::entry::{self, Addressees};
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map::KeyedAdds;
-use ringfort_proto::kv::object::apply::Outcome;
+use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
     Action, Memory, NewVersion, Object, Stamp, Update, apply, restored,
 };
@@ -60,10 +60,10 @@ pub struct Version {
 
 impl Version {
     /// Describes this version for the change log.
-    fn change(&self, index_key: &IndexKey, update: &Update) -> Change {
+    fn change(&self, index_key: &IndexKey, update: &Update) -> LoggedChange {
         if update.kind == Kind::Map {
             let key = Blob(index_key.user_key().to_vec().into());
-            return Change::of_record(
+            return LoggedChange::of_record(
                 key,
                 (self.stamp, self.dot),
                 Cause::Write(update.op),
@@ -77,7 +77,7 @@ impl Version {
             .iter()
             .find(|sibling| sibling.dot == self.dot)
             .cloned();
-        Change {
+        LoggedChange {
             key: Blob(index_key.user_key().to_vec().into()),
             version: stored.unwrap_or_else(|| {
                 apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)
@@ -152,7 +152,7 @@ impl Keys {
                         return Decision::Leave(Ok(None));
                     }
                     let (object, context, stamp) = apply::remint(old, update, stamp, new);
-                    Outcome::Applied {
+                    ApplyOutcome::Applied {
                         object,
                         context,
                         stamp,
@@ -163,9 +163,9 @@ impl Keys {
             match (outcome, space) {
                 // A lack of space counts only now, so that a retry of a stored write succeeds even
                 // on a full disk.
-                (Outcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
+                (ApplyOutcome::Applied { .. }, Err(full)) => Decision::Leave(Err(full)),
                 (
-                    Outcome::Applied {
+                    ApplyOutcome::Applied {
                         object,
                         context,
                         stamp,
@@ -190,7 +190,7 @@ impl Keys {
                     };
                     self.decide(key, update, log, version)
                 }
-                (Outcome::Duplicate { context, stamp }, _) => {
+                (ApplyOutcome::Duplicate { context, stamp }, _) => {
                     let seen = old.and_then(|old| {
                         Some((
                             Arc::new(old.clone()),
@@ -218,7 +218,7 @@ impl Keys {
                     };
                     self.decide(key, update, log, version)
                 }
-                (Outcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
+                (ApplyOutcome::Refused(refusal), _) => Decision::Leave(Err(refusal.into())),
             }
         })?;
 

@@ -13,7 +13,7 @@ use crate::Keys;
 use crate::strong::Written;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::WallTime;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Content, Sibling};
@@ -121,7 +121,7 @@ impl Keys {
 
         if let Some((log, sink)) = to {
             let changes = versions.into_iter().map(|version| {
-                Change::of_strong(key.user_key(), version, WallTime::now().as_millis())
+                LoggedChange::of_strong(key.user_key(), version, WallTime::now().as_millis())
             });
             try_join_all(
                 changes.map(|change| {

@@ -41,7 +41,7 @@ const MERGED_ROW_BUDGET: Duration = Duration::from_secs(60);
 
 /// What a row did to its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum RowEffect {
     Unchanged,
     Added,
     Changed,
@@ -50,7 +50,7 @@ pub enum Effect {
 /// How a row compares with what its key holds.
 #[derive(Clone, Copy)]
 struct Comparison {
-    effect: Effect,
+    effect: RowEffect,
     /// An unchanged row is still written if its expiry differs.
     must_write: bool,
 }
@@ -80,12 +80,14 @@ impl Comparison {
         };
 
         let (effect, must_write) = match (existing, live.iter().find(has_content)) {
-            _ if live.is_empty() => (Effect::Added, true),
-            (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => (Effect::Unchanged, false),
-            (ExistingRow::Replace, Some(same)) if live.len() == 1 => {
-                (Effect::Unchanged, !has_same_expiry(same))
+            _ if live.is_empty() => (RowEffect::Added, true),
+            (ExistingRow::Keep, _) | (ExistingRow::Beside, Some(_)) => {
+                (RowEffect::Unchanged, false)
             }
-            (ExistingRow::Replace | ExistingRow::Beside, _) => (Effect::Changed, true),
+            (ExistingRow::Replace, Some(same)) if live.len() == 1 => {
+                (RowEffect::Unchanged, !has_same_expiry(same))
+            }
+            (ExistingRow::Replace | ExistingRow::Beside, _) => (RowEffect::Changed, true),
         };
         Self { effect, must_write }
     }
@@ -95,7 +97,7 @@ impl Comparison {
 #[derive(Clone, Copy)]
 enum RowCheck {
     /// The row must be written, and has this effect.
-    Known(Effect),
+    Known(RowEffect),
     /// The row must first be compared with the owners' value, by this rule.
     ReadOwners(ExistingRow),
 }
@@ -109,22 +111,22 @@ struct StrongFields {
 /// A row that is being written.
 pub enum RowWrite {
     /// The row has ended, and there is nothing to wait for.
-    Stored(Effect),
+    Stored(RowEffect),
     /// The row is queued for the journal of this node, which was the only owner in that epoch.
     Alone {
-        effect: Effect,
+        effect: RowEffect,
         pending: Pending,
         epoch: u64,
         request: WriteRequest,
     },
     /// The row is in a write batch for the other owners.
     Batched {
-        effect: Effect,
+        effect: RowEffect,
         pending: PendingWrite,
         request: WriteRequest,
     },
     /// A task reads, forwards or retries the row.
-    InTask(oneshot::Receiver<Result<Effect, NodeError>>),
+    InTask(oneshot::Receiver<Result<RowEffect, NodeError>>),
 }
 
 impl RowWrite {
@@ -165,7 +167,7 @@ impl RowWrite {
     }
 
     /// Blocks until the row is durable on a quorum.
-    pub fn durable_blocking(self, kv: &Keys) -> Result<Effect, NodeError> {
+    pub fn durable_blocking(self, kv: &Keys) -> Result<RowEffect, NodeError> {
         match self {
             Self::Stored(effect) => Ok(effect),
             Self::Alone {
@@ -239,7 +241,7 @@ impl Keys {
         }
 
         // This node is the only owner, so it compares and writes under the partition's lock.
-        let written = Cell::new(Effect::Added);
+        let written = Cell::new(RowEffect::Added);
         let is_present = |old: &Object| {
             let comparison = Comparison::of(Some(old), &update.action, existing);
             written.set(comparison.effect);
@@ -250,7 +252,7 @@ impl Keys {
         let effect = if version.is_some_and(|version| !version.is_repeat) {
             written.get()
         } else {
-            Effect::Unchanged
+            RowEffect::Unchanged
         };
 
         let epoch = assignment.epoch;
@@ -292,7 +294,7 @@ impl Keys {
         // Only `lww` can skip the task, because a write to a `siblings` bucket first reads what it
         // replaces.
         if trusts_local_copy && request.update.kind == Kind::Lww && self.0.cluster.is_serving() {
-            let effect = Cell::new(Effect::Added);
+            let effect = Cell::new(RowEffect::Added);
             let is_present = |local: &Object| {
                 let comparison = compare(Some(local));
                 effect.set(comparison.effect);
@@ -370,9 +372,9 @@ impl Keys {
             }
 
             let effect = if is_kept {
-                Effect::Unchanged
+                RowEffect::Unchanged
             } else {
-                Effect::Added
+                RowEffect::Added
             };
             kv.write_strong_fields(strong, existing, effect).await
         })
@@ -422,8 +424,8 @@ impl Keys {
         &self,
         fields: Option<StrongFields>,
         existing: ExistingRow,
-        effect: Effect,
-    ) -> Result<Effect, NodeError> {
+        effect: RowEffect,
+    ) -> Result<RowEffect, NodeError> {
         let Some(StrongFields { key, patch }) = fields else {
             return Ok(effect);
         };
@@ -440,8 +442,8 @@ impl Keys {
         }
 
         let update = self.row_update(Kind::Strong, Action::Patch(patch), existing);
-        let effect = if effect == Effect::Unchanged {
-            Effect::Changed
+        let effect = if effect == RowEffect::Unchanged {
+            RowEffect::Changed
         } else {
             effect
         };
@@ -456,7 +458,7 @@ impl Keys {
         &self,
         request: &WriteRequest,
         check: RowCheck,
-    ) -> Result<Effect, NodeError> {
+    ) -> Result<RowEffect, NodeError> {
         let effect = match check {
             RowCheck::Known(effect) => effect,
             RowCheck::ReadOwners(existing) => {
@@ -464,7 +466,7 @@ impl Keys {
                 let comparison =
                     Comparison::of(stored.as_deref(), &request.update.action, existing);
                 if !comparison.must_write {
-                    return Ok(Effect::Unchanged);
+                    return Ok(RowEffect::Unchanged);
                 }
                 comparison.effect
             }
@@ -489,7 +491,9 @@ impl Keys {
                 Err(error) if is_transient(&error) && SteadyTime::now() < deadline => {
                     tokio::time::sleep(ROW_RETRY_DELAY).await
                 }
-                Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
+                Err(NodeError::Refused(Refusal::ConditionFailed)) => {
+                    return Ok(RowEffect::Unchanged);
+                }
                 written => return written.map(|_done| effect),
             }
         }
@@ -497,7 +501,7 @@ impl Keys {
 }
 
 fn spawn_row_task(
-    write: impl Future<Output = Result<Effect, NodeError>> + Send + 'static,
+    write: impl Future<Output = Result<RowEffect, NodeError>> + Send + 'static,
 ) -> RowWrite {
     let (sender, receiver) = oneshot::channel();
     let write = Box::pin(write);

@@ -38,11 +38,11 @@ use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::message;
 use ringfort_proto::message::{Response, Why};
 use ringfort_proto::paxos::Rules;
-use ringfort_proto::paxos::operation::{Operation, Outcome, Request};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome, Request};
 use ringfort_proto::paxos::promise::Promise;
 use ringfort_proto::paxos::proposer::End;
-use ringfort_proto::paxos::read::{FastRead, Verdict};
-use ringfort_proto::paxos::wire::{Decided, Step, StrongRequest};
+use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
+use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::transport::{Lane, NotAnswered};
@@ -177,7 +177,8 @@ impl Strong {
             .local_cell(key)
             .is_some_and(|local| is_own(local.as_deref()))
             && !self.promises.is_spent(key)
-            && let Verdict::Chosen(chosen) = self.fast_read(key, &[self.cluster.who.node]).await?
+            && let ReadVerdict::Chosen(chosen) =
+                self.fast_read(key, &[self.cluster.who.node]).await?
             && is_own(chosen.as_deref())
         {
             return Ok(chosen.as_deref().and_then(cell::value).cloned());
@@ -215,12 +216,12 @@ impl Strong {
     ) -> Result<Option<Sibling>, NodeError> {
         let began = SteadyTime::now();
         let mut verdict = self.fast_read(key, included).await?;
-        if verdict == Verdict::Doubt && !self.is_contended(key) {
+        if verdict == ReadVerdict::Doubt && !self.is_contended(key) {
             sleep(DOUBT_RETRY_DELAY).await;
             verdict = self.fast_read(key, included).await?;
         }
 
-        if let Verdict::Chosen(object) = verdict {
+        if let ReadVerdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
         self.read_by_proposal(key, began).await
@@ -232,7 +233,7 @@ impl Strong {
         began: SteadyTime,
     ) -> Result<Option<Sibling>, NodeError> {
         match Box::pin(self.decide(key, Operation::Read, began)).await? {
-            (Outcome::Found(value), _) => Ok(value),
+            (OperationOutcome::Found(value), _) => Ok(value),
             _ => Err(NodeError::Unknown),
         }
     }
@@ -257,13 +258,13 @@ impl Strong {
         };
 
         match self.decide(key, operation, began).await? {
-            (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written {
+            (OperationOutcome::Written { dot, stamp }, accepted_by) => Ok(Written {
                 dot,
                 stamp,
                 accepted_by,
             }),
-            (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
-            (Outcome::OutboxFull, _) => Err(NodeError::OutboxFull),
+            (OperationOutcome::Refused(refusal, _), _) => Err(refusal.into()),
+            (OperationOutcome::OutboxFull, _) => Err(NodeError::OutboxFull),
             _ => Err(NodeError::Unknown),
         }
     }
@@ -296,13 +297,13 @@ impl Strong {
     pub async fn step(
         self: &Arc<Self>,
         key: &IndexKey,
-        step: step::Step,
+        step: step::QueueStep,
     ) -> Result<step::Reply, NodeError> {
         match self
             .decide(key, Operation::Queue(Box::new(step)), SteadyTime::now())
             .await?
         {
-            (Outcome::Stepped { reply, .. }, _) => Ok(*reply),
+            (OperationOutcome::Stepped { reply, .. }, _) => Ok(*reply),
             _ => Err(NodeError::Unknown),
         }
     }
@@ -313,8 +314,8 @@ impl Strong {
         // proposal is decided.
         let me = self.read_local(key).map(|_| self.cluster.who.node);
         match self.fast_read(key, me.as_slice()).await? {
-            Verdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
-            Verdict::Doubt => self.trim(key, Trim::default()).await,
+            ReadVerdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
+            ReadVerdict::Doubt => self.trim(key, Trim::default()).await,
         }
     }
 
@@ -328,7 +329,7 @@ impl Strong {
             .decide(key, Operation::Trim(trim), SteadyTime::now())
             .await?
         {
-            (Outcome::Outbox(versions), _) => Ok(versions),
+            (OperationOutcome::Outbox(versions), _) => Ok(versions),
             _ => Err(NodeError::Unknown),
         }
     }
@@ -361,7 +362,11 @@ impl Strong {
 
     /// Reads in one round, without a proposal. The verdict is `Doubt` if the responses do not prove
     /// that a value is chosen.
-    async fn fast_read(&self, key: &IndexKey, included: &[NodeId]) -> Result<Verdict, NodeError> {
+    async fn fast_read(
+        &self,
+        key: &IndexKey,
+        included: &[NodeId],
+    ) -> Result<ReadVerdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
@@ -385,7 +390,7 @@ impl Strong {
             }
         }
 
-        let step = Step::Read {
+        let step = PaxosStep::Read {
             known: known.as_deref().and_then(|own| cell::settled(Some(own))),
         };
         let body = StrongRequest {
@@ -419,7 +424,7 @@ impl Strong {
                 return Ok(verdict);
             }
         }
-        Ok(Verdict::Doubt)
+        Ok(ReadVerdict::Doubt)
     }
 
     /// Runs an operation through a proposal, on this node or on the key's first owner. Also returns
@@ -429,7 +434,7 @@ impl Strong {
         key: &IndexKey,
         operation: Operation,
         began: SteadyTime,
-    ) -> Result<(Outcome, Vec<NodeId>), NodeError> {
+    ) -> Result<(OperationOutcome, Vec<NodeId>), NodeError> {
         let mut result = self.enqueue(key, operation.into(), began, false).await;
         if let Some(RequestResult::HandOver(to, request)) = result {
             result = match Box::pin(self.hand_over(to, key, &request)).await {
@@ -582,7 +587,7 @@ impl Strong {
     /// Votes on another node's requests. `sent_ms` is on the sender's steady clock.
     pub async fn answer(&self, mut requests: Vec<StrongRequest>, sent_ms: u64) -> Response {
         for request in &mut requests {
-            if let Step::Accept(proposal) = &mut request.step {
+            if let PaxosStep::Accept(proposal) = &mut request.step {
                 proposal.rebase(sent_ms, SteadyTime::now().as_millis());
             }
         }

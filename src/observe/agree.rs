@@ -13,7 +13,8 @@ use ringfort_proto::cluster::member::message::Digests;
 /// How a node compares with the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+#[schemars(rename = "Verdict")]
+pub enum AgreementVerdict {
     Same,
     /// The node has not yet applied all commands that another node has.
     Behind,
@@ -23,7 +24,7 @@ pub enum Verdict {
     Silent,
 }
 
-impl Verdict {
+impl AgreementVerdict {
     /// All variants, in the order of the API document.
     pub const ALL: [Self; 4] = [Self::Same, Self::Behind, Self::Differs, Self::Silent];
 }
@@ -61,7 +62,7 @@ pub struct NodeClaim<'a> {
 /// The result of comparing one node with the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
-    pub verdict: Verdict,
+    pub verdict: AgreementVerdict,
     pub differs_in: Vec<Part>,
     /// The number of commands that another node has applied and this one has not.
     pub behind: u64,
@@ -89,7 +90,7 @@ pub fn classify(claims: &[Option<NodeClaim<'_>>]) -> Vec<Comparison> {
         .iter()
         .map(|claim| match claim {
             None => Comparison {
-                verdict: Verdict::Silent,
+                verdict: AgreementVerdict::Silent,
                 differs_in: Vec::new(),
                 behind: 0,
             },
@@ -120,10 +121,10 @@ fn compare_with_peers(
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
     let verdict = match (has_diverged, behind, differs_in.is_empty()) {
-        (true, ..) => Verdict::Differs,
-        (false, 1.., _) => Verdict::Behind,
-        (false, 0, false) => Verdict::Differs,
-        (false, 0, true) => Verdict::Same,
+        (true, ..) => AgreementVerdict::Differs,
+        (false, 1.., _) => AgreementVerdict::Behind,
+        (false, 0, false) => AgreementVerdict::Differs,
+        (false, 0, true) => AgreementVerdict::Same,
     };
     Comparison {
         verdict,
@@ -155,7 +156,7 @@ fn lacks_majority(
 
 #[cfg(test)]
 mod tests {
-    use super::{NodeClaim, Part, Verdict, classify, digest};
+    use super::{AgreementVerdict, NodeClaim, Part, classify, digest};
     use ringfort_proto::cluster::member::message::Digests;
 
     fn claim(applied: u64, control: u64) -> NodeClaim<'static> {
@@ -172,7 +173,7 @@ mod tests {
         }
     }
 
-    fn verdicts(claims: &[Option<NodeClaim<'_>>]) -> Vec<Verdict> {
+    fn verdicts(claims: &[Option<NodeClaim<'_>>]) -> Vec<AgreementVerdict> {
         classify(claims)
             .into_iter()
             .map(|compared| compared.verdict)
@@ -183,9 +184,13 @@ mod tests {
     fn who_applied_the_same_and_holds_the_same_is_the_same() {
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(claim(7, 1)), Some(claim(7, 1))]),
-            [Verdict::Same; 3]
+            [AgreementVerdict::Same; 3]
         );
-        assert_eq!(verdicts(&[Some(claim(7, 1))]), [Verdict::Same], "alone");
+        assert_eq!(
+            verdicts(&[Some(claim(7, 1))]),
+            [AgreementVerdict::Same],
+            "alone"
+        );
         assert!(classify(&[]).is_empty());
     }
 
@@ -201,10 +206,10 @@ mod tests {
             [&[][..], &[Part::Control, Part::Layout], &[]],
             "the one that most do not agree with"
         );
-        assert_eq!(compared[1].verdict, Verdict::Differs);
+        assert_eq!(compared[1].verdict, AgreementVerdict::Differs);
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(claim(7, 2))]),
-            [Verdict::Differs; 2],
+            [AgreementVerdict::Differs; 2],
             "nobody knows which is right"
         );
     }
@@ -219,7 +224,7 @@ mod tests {
                 .collect::<Vec<_>>(),
             [0, 3, 0]
         );
-        assert_eq!(compared[1].verdict, Verdict::Behind);
+        assert_eq!(compared[1].verdict, AgreementVerdict::Behind);
         // Its digests are a moment older than what it has applied.
         let late = NodeClaim {
             applied: 7,
@@ -227,7 +232,7 @@ mod tests {
         };
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(late)]),
-            [Verdict::Same; 2]
+            [AgreementVerdict::Same; 2]
         );
     }
 
@@ -235,7 +240,7 @@ mod tests {
     fn a_node_without_a_recent_report_is_silent() {
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), None]),
-            [Verdict::Same, Verdict::Silent]
+            [AgreementVerdict::Same, AgreementVerdict::Silent]
         );
     }
 
@@ -247,7 +252,7 @@ mod tests {
         };
         assert_eq!(
             verdicts(&[Some(claim(7, 1)), Some(other)]),
-            [Verdict::Same; 2]
+            [AgreementVerdict::Same; 2]
         );
     }
 
@@ -261,11 +266,14 @@ mod tests {
             [&compared[1].differs_in[..], &compared[2].differs_in],
             [&[Part::Members][..], &[Part::Data]]
         );
-        assert_eq!(compared[0].verdict, Verdict::Same);
+        assert_eq!(compared[0].verdict, AgreementVerdict::Same);
         // Stored data is not compared, because the nodes own different partitions.
         (one, two) = (claim(7, 1), claim(7, 1));
         (one.digests.data, two.digests.data) = (Some(1), Some(2));
-        assert_eq!(verdicts(&[Some(one), Some(two)]), [Verdict::Same; 2]);
+        assert_eq!(
+            verdicts(&[Some(one), Some(two)]),
+            [AgreementVerdict::Same; 2]
+        );
     }
 
     #[test]

@@ -29,7 +29,7 @@ pub struct Span {
 /// The spans that one machine has observed, in order. The record is stored and sent as JSON, so
 /// fields may only be added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct AvailabilityRecord {
     spans: Vec<Span>,
 }
 
@@ -49,7 +49,7 @@ pub struct Summary {
     pub outages: Vec<Span>,
 }
 
-impl Record {
+impl AvailabilityRecord {
     /// Records the result of a check. Returns whether it begins a new span.
     pub fn observe(&mut self, now_ms: u64, since: SinceLastCheck, cause: Option<String>) -> bool {
         // A step of the clock while the machine runs is not a gap.
@@ -78,7 +78,7 @@ impl Record {
 impl Summary {
     /// Summarizes the last 30 days, or the time since a machine first saw the cluster up if that is
     /// shorter.
-    pub fn of(records: &[Record], now_ms: u64) -> Self {
+    pub fn of(records: &[AvailabilityRecord], now_ms: u64) -> Self {
         let mut spans: Vec<&Span> = records
             .iter()
             .flat_map(|record| &record.spans)
@@ -176,11 +176,11 @@ fn outage_cause(spans: &[&Span], from_ms: u64, to_ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Record, SinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
+    use super::{AvailabilityRecord, SinceLastCheck, Summary, UNOBSERVED_CAUSE, WINDOW_MS};
 
     /// One letter for each second: `u` up, `d` down, a blank for a machine that is off.
-    fn record(seconds: &str) -> Record {
-        let mut record = Record::default();
+    fn record(seconds: &str) -> AvailabilityRecord {
+        let mut record = AvailabilityRecord::default();
         let mut since = SinceLastCheck::Stopped;
         for (second, letter) in (0..).zip(seconds.chars()) {
             if letter != ' ' {
@@ -266,7 +266,7 @@ mod tests {
         let golden = r#"{"spans":[{"from_ms":0,"to_ms":1000},{"from_ms":1000,"to_ms":2000,"cause":"too few"}]}"#;
         assert_eq!(serde_json::to_string(&record("udd")).unwrap(), golden);
         assert_eq!(
-            serde_json::from_str::<Record>(golden).unwrap(),
+            serde_json::from_str::<AvailabilityRecord>(golden).unwrap(),
             record("udd")
         );
     }

@@ -241,7 +241,7 @@ impl Event {
     }
 
     /// Creates the event for an operator's command.
-    pub fn ordered(entry: &audit::Entry) -> Self {
+    pub fn ordered(entry: &audit::AuditEntry) -> Self {
         let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
         Self {
             epoch: entry.seq,

@@ -1,10 +1,10 @@
-//! Defines the measurements that explain a node's last minutes. A sample is a log [`Record`] with
+//! Defines the measurements that explain a node's last minutes. A sample is a log [`LogRecord`] with
 //! the target [`TARGET`], so the black box stores it like any line. It omits values that are zero
 //! or unknown.
 
 use std::collections::BTreeMap;
 
-use crate::logline::Record;
+use crate::logline::LogRecord;
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -97,12 +97,12 @@ impl FigureSample {
         self.figures.get(&figure).copied().unwrap_or_default()
     }
 
-    pub fn to_record(&self, node: NodeId, n: u64) -> Record {
+    pub fn to_record(&self, node: NodeId, n: u64) -> LogRecord {
         let values = FIGURES
             .iter()
             .map(|(figure, name)| (*name, self.of(*figure)));
         let significant = values.filter(|(_, value)| value.is_finite() && value.abs() >= VALUE_MIN);
-        Record {
+        LogRecord {
             stamp: self.stamp,
             node,
             n,
@@ -118,7 +118,7 @@ impl FigureSample {
 
     /// Reads a sample from a log record, or returns `None` if the record is not one. Unknown fields
     /// are ignored, because a later release may measure more.
-    pub fn of_record(record: &Record) -> Option<Self> {
+    pub fn of_record(record: &LogRecord) -> Option<Self> {
         let read = |(figure, name): &(Figure, &str)| {
             let value: f64 = record.fields.get(*name)?.parse().ok()?;
             value.is_finite().then_some((*figure, value))
@@ -143,7 +143,7 @@ pub fn text(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{FIGURES, Figure, FigureSample};
-    use crate::logline::{LOG_FIELDS_MAX, Record, head};
+    use crate::logline::{LOG_FIELDS_MAX, LogRecord, head};
     use ringfort_base::id::NodeId;
     use ringfort_proto::diagnostics::stamp::Stamp;
 
@@ -159,7 +159,7 @@ mod tests {
         };
         let line = sample.to_record(NodeId(3), 7).encode();
         assert!(head(&line).is_some_and(|head| head.key.node == NodeId(3) && head.key.n == 7));
-        let read = Record::parse(&line).unwrap();
+        let read = LogRecord::parse(&line).unwrap();
         assert_eq!(FigureSample::of_record(&read), Some(sample), "{read:?}");
         assert!(FIGURES.len() <= LOG_FIELDS_MAX, "{} bytes", line.len());
         assert!(line.len() < 1024, "{} bytes", line.len());

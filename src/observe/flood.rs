@@ -24,7 +24,7 @@ struct Bucket {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FloodVerdict {
     /// The line is logged. The caller reports `dropped` earlier lines.
     Taken {
         dropped: u64,
@@ -49,7 +49,7 @@ impl<P> Default for Flood<P> {
 }
 
 impl<P: Ord + Copy> Flood<P> {
-    pub fn handle_line(&mut self, site: P, now_ms: u64) -> Verdict {
+    pub fn handle_line(&mut self, site: P, now_ms: u64) -> FloodVerdict {
         let capacity = u64::from(LOG_SITE_BURST) * TOKENS_PER_LINE;
         let bucket = self.sites.entry(site).or_insert(Bucket {
             tokens: capacity,
@@ -80,12 +80,12 @@ impl<P: Ord + Copy> Flood<P> {
             if dropped > 0 {
                 bucket.reported_ms = Some(now_ms);
             }
-            return Verdict::Taken { dropped };
+            return FloodVerdict::Taken { dropped };
         }
 
         bucket.dropped += 1;
         self.dropped += 1;
-        Verdict::Dropped
+        FloodVerdict::Dropped
     }
 
     /// The call sites that have gone quiet, each with its unreported dropped lines.
@@ -106,13 +106,13 @@ impl<P: Ord + Copy> Flood<P> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Flood, LOG_SITE_BURST, LOG_SITE_PER_SECOND, Verdict};
+    use super::{Flood, FloodVerdict, LOG_SITE_BURST, LOG_SITE_PER_SECOND};
 
     #[test]
     fn a_site_gets_its_burst_then_its_rate_and_drops_are_reported_once() {
         let mut flood = Flood::default();
         let taken = |flood: &mut Flood<u8>, site, now_ms| {
-            flood.handle_line(site, now_ms) != Verdict::Dropped
+            flood.handle_line(site, now_ms) != FloodVerdict::Dropped
         };
         let taken_of_1000 = |flood: &mut Flood<u8>, now_ms: u64| -> usize {
             (0..1000)
@@ -121,7 +121,10 @@ mod tests {
         };
         assert_eq!(taken_of_1000(&mut flood, 0), LOG_SITE_BURST as usize);
         assert!(taken(&mut flood, 2, 0), "another place is not harmed");
-        assert_eq!(flood.handle_line(1, 1000), Verdict::Taken { dropped: 500 });
+        assert_eq!(
+            flood.handle_line(1, 1000),
+            FloodVerdict::Taken { dropped: 500 }
+        );
         let more = taken_of_1000(&mut flood, 1000);
         assert_eq!(more, LOG_SITE_PER_SECOND as usize - 1);
         assert_eq!(flood.dropped(), 500 + 1000 - more as u64);
@@ -137,7 +140,7 @@ mod tests {
         let mut taken = 0;
         let mut reports = Vec::new();
         for now_ms in lines {
-            if let Verdict::Taken { dropped } = flood.handle_line(1, now_ms) {
+            if let FloodVerdict::Taken { dropped } = flood.handle_line(1, now_ms) {
                 taken += 1;
                 reports.extend((dropped > 0).then_some(dropped));
             }
@@ -155,9 +158,12 @@ mod tests {
     #[test]
     fn a_clock_that_goes_back_gives_nothing_and_takes_nothing() {
         let mut flood = Flood::default();
-        while flood.handle_line(1, 5000) != Verdict::Dropped {}
-        assert_eq!(flood.handle_line(1, 0), Verdict::Dropped);
-        assert_eq!(flood.handle_line(1, 5000), Verdict::Dropped);
-        assert_eq!(flood.handle_line(1, 5020), Verdict::Taken { dropped: 3 });
+        while flood.handle_line(1, 5000) != FloodVerdict::Dropped {}
+        assert_eq!(flood.handle_line(1, 0), FloodVerdict::Dropped);
+        assert_eq!(flood.handle_line(1, 5000), FloodVerdict::Dropped);
+        assert_eq!(
+            flood.handle_line(1, 5020),
+            FloodVerdict::Taken { dropped: 3 }
+        );
     }
 }

@@ -32,7 +32,8 @@ const LOG_MESSAGE_BYTES_MAX: usize = 12 * 1024;
 pub(crate) const LOG_FIELDS_MAX: usize = 24;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Record {
+#[schemars(rename = "Record")]
+pub struct LogRecord {
     /// A hybrid stamp, so that causes sort before their effects.
     #[schemars(with = "String")]
     pub stamp: Stamp,
@@ -58,7 +59,7 @@ pub struct Head {
     pub marks: u128,
 }
 
-impl Record {
+impl LogRecord {
     pub fn key(&self) -> Key {
         Key {
             stamp: self.stamp,

@@ -15,7 +15,7 @@ const RESTARTS_MAX: usize = 5;
 const RESTARTS_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RestartVerdict {
     /// Restart the task after this pause.
     Again(Duration),
     /// The task failed too often, so the process must restart.
@@ -30,7 +30,7 @@ pub struct Restarts {
 
 impl Restarts {
     /// Records a failure, and decides whether the task is restarted.
-    pub fn failed(&mut self, now_ms: u64) -> Verdict {
+    pub fn failed(&mut self, now_ms: u64) -> RestartVerdict {
         let window_start_ms = now_ms.saturating_sub(time::millis(RESTARTS_WITHIN));
         while self
             .failed_ms
@@ -43,12 +43,12 @@ impl Restarts {
 
         let failures = self.failed_ms.len();
         if failures > RESTARTS_MAX {
-            return Verdict::GiveUp;
+            return RestartVerdict::GiveUp;
         }
 
         // The first restart has no pause, and the next ones wait 100, 200, 400 and 800 ms.
         let doublings = u32::try_from(failures).unwrap_or(u32::MAX).checked_sub(2);
-        Verdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
+        RestartVerdict::Again(doublings.map_or(Duration::ZERO, |doublings| {
             Duration::from_millis(ringfort_base::backoff::doubled_ms(100, doublings, 1600))
         }))
     }
@@ -58,7 +58,7 @@ impl Restarts {
 mod tests {
     use std::time::Duration;
 
-    use super::{RESTARTS_MAX, RESTARTS_WITHIN, Restarts, Verdict};
+    use super::{RESTARTS_MAX, RESTARTS_WITHIN, RestartVerdict, Restarts};
     use ringfort_base::time;
 
     #[test]
@@ -67,10 +67,11 @@ mod tests {
         let verdicts: Vec<_> = (0..=RESTARTS_MAX as u64)
             .map(|at| restarts.failed(at))
             .collect();
-        assert_eq!(verdicts[0], Verdict::Again(Duration::ZERO));
-        let pauses = [100, 200, 400, 800].map(|ms| Verdict::Again(Duration::from_millis(ms)));
+        assert_eq!(verdicts[0], RestartVerdict::Again(Duration::ZERO));
+        let pauses =
+            [100, 200, 400, 800].map(|ms| RestartVerdict::Again(Duration::from_millis(ms)));
         assert_eq!(verdicts[1..5], pauses);
-        assert_eq!(verdicts[RESTARTS_MAX], Verdict::GiveUp);
+        assert_eq!(verdicts[RESTARTS_MAX], RestartVerdict::GiveUp);
     }
 
     #[test]
@@ -80,7 +81,7 @@ mod tests {
         for at in 0..20 {
             assert_eq!(
                 restarts.failed(at * apart),
-                Verdict::Again(Duration::ZERO),
+                RestartVerdict::Again(Duration::ZERO),
                 "{at}"
             );
         }
@@ -91,7 +92,7 @@ mod tests {
         }
         assert_eq!(
             restarts.failed(time::millis(RESTARTS_WITHIN)),
-            Verdict::GiveUp
+            RestartVerdict::GiveUp
         );
     }
 }

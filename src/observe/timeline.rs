@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::event::Kind;
-use crate::logline::{Record, text};
+use crate::logline::{LogRecord, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 use ringfort_base::sort;
@@ -36,10 +36,10 @@ pub const TARGET: &str = "timeline";
 /// The id of an entry, in the form `NODE.RUN.NUMBER`. `NODE` is the reporting node.
 pub type EntryId = String;
 
-/// A change as one node saw it. On disk and on the wire it is a log [`Record`] with the target
+/// A change as one node saw it. On disk and on the wire it is a log [`LogRecord`] with the target
 /// [`TARGET`], so the black box stores it like any line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct TimelineEntry {
     pub id: EntryId,
     /// A hybrid stamp, so that causes sort before their effects.
     pub stamp: Stamp,
@@ -62,7 +62,7 @@ pub struct Entry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Linked {
     /// The first report of the change.
-    pub entry: Entry,
+    pub entry: TimelineEntry,
     /// All reporting nodes, in order.
     pub reporters: Vec<NodeId>,
     pub cause: Option<EntryId>,
@@ -70,14 +70,14 @@ pub struct Linked {
     pub ends: Option<EntryId>,
 }
 
-impl Entry {
+impl TimelineEntry {
     pub fn at_ms(&self) -> u64 {
         self.stamp.ms()
     }
 
     /// Converts the entry to a log record. `start_number` and `n` are the `RUN` and the `NUMBER` of
     /// its [`EntryId`].
-    pub fn to_record(&self, start_number: u64, n: u64) -> Record {
+    pub fn to_record(&self, start_number: u64, n: u64) -> LogRecord {
         let fields = [
             ("kind", Some(self.kind.clone())),
             ("life", Some(start_number.to_string())),
@@ -98,7 +98,7 @@ impl Entry {
             Some(_) | None => Level::Info,
         };
 
-        Record {
+        LogRecord {
             stamp: self.stamp,
             node: self.reporter,
             n,
@@ -114,8 +114,8 @@ impl Entry {
     }
 
     /// Reads an entry, and escapes unsafe characters. Returns `None` for any other record.
-    pub fn of_record(record: Record) -> Option<Self> {
-        let Record {
+    pub fn of_record(record: LogRecord) -> Option<Self> {
+        let LogRecord {
             stamp,
             node,
             n,
@@ -184,7 +184,7 @@ pub fn stamp_after(last: u64, clock: u64) -> u64 {
 }
 
 /// Merges the entries of all nodes, oldest first, and links each to its cause.
-pub fn link(mut entries: Vec<Entry>) -> Vec<Linked> {
+pub fn link(mut entries: Vec<TimelineEntry>) -> Vec<Linked> {
     sort::by(&mut entries, |one, other| {
         (one.stamp, &one.id).cmp(&(other.stamp, &other.id))
     });
@@ -207,7 +207,7 @@ fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
         return None;
     }
 
-    let is_raise = |entry: &Entry| {
+    let is_raise = |entry: &TimelineEntry| {
         entry.kind() == Some(Kind::AlarmRaised)
             && entry.code == end.code
             && entry.merge_node() == end.merge_node()
@@ -222,7 +222,7 @@ fn find_raise(linked: &[Linked], at: usize) -> Option<EntryId> {
 
 /// Merges different nodes' reports of one change. A second report from the same node means that it
 /// happened again.
-fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
+fn merge_reports(entries: Vec<TimelineEntry>) -> Vec<Linked> {
     let mut linked: Vec<Linked> = Vec::new();
     let mut latest_by_key: BTreeMap<(String, Option<NodeId>, Option<String>, u64), usize> =
         BTreeMap::new();
@@ -261,7 +261,7 @@ fn merge_reports(entries: Vec<Entry>) -> Vec<Linked> {
 }
 
 /// Whether `entry` reports the same change as `linked[at]`.
-fn is_duplicate(linked: &[Linked], at: usize, entry: &Entry) -> bool {
+fn is_duplicate(linked: &[Linked], at: usize, entry: &TimelineEntry) -> bool {
     let Some(known) = linked.get(at) else {
         return false;
     };
@@ -354,7 +354,7 @@ impl CauseRule {
         }
     }
 
-    fn matches(&self, effect: &Entry, cause: &Entry) -> bool {
+    fn matches(&self, effect: &TimelineEntry, cause: &TimelineEntry) -> bool {
         cause.kind() == Some(self.kind)
             && self.code.is_none_or(|code| cause.code() == Some(code))
             && (!self.same_node || cause.node == effect.node)
@@ -375,7 +375,7 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
     };
     let between = linked.get(cause_at + 1..effect_at).unwrap_or_default();
     let effect = linked.get(effect_at).map(|link| &link.entry);
-    let effect_ms = effect.map_or(0, Entry::at_ms);
+    let effect_ms = effect.map_or(0, TimelineEntry::at_ms);
     let is_arrival = effect.is_some_and(|effect| effect.kind() == Some(Kind::MemberUp));
 
     // An effect that is seen just after its cause ended may have begun earlier.
@@ -412,7 +412,7 @@ fn cause_has_ended(linked: &[Linked], cause_at: usize, effect_at: usize) -> bool
 
 /// Whether an alarm explains a crash. A slow disk explains only a hang, and a full disk only a disk
 /// error.
-fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
+fn explains_crash(crash: &TimelineEntry, alarm: &TimelineEntry) -> bool {
     match alarm.code() {
         Some(Code::SlowDisk) => crash.facts.crash == Some(CrashCause::Hang),
         Some(Code::DiskFull) => crash.facts.crash == Some(CrashCause::Disk),
@@ -441,7 +441,12 @@ fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
 
 impl CauseRule {
     /// Finds the entry that this rule selects as the cause of `effect`, which is `linked[at]`.
-    fn find<'l>(&self, linked: &'l [Linked], at: usize, effect: &Entry) -> Option<&'l Linked> {
+    fn find<'l>(
+        &self,
+        linked: &'l [Linked],
+        at: usize,
+        effect: &TimelineEntry,
+    ) -> Option<&'l Linked> {
         let is_node_event =
             |link: &Linked, kind| link.entry.kind() == Some(kind) && link.entry.node == effect.node;
         let apart_ms = |link: &Linked| effect.at_ms().abs_diff(link.entry.at_ms());

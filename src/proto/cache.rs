@@ -1,4 +1,4 @@
-//! The cache keeps a result together with the [`State`] of its sources. A result is a hit only
+//! The cache keeps a result together with the [`SourcesDigest`] of its sources. A result is a hit only
 //! while quorum reads give the same state, so there is no invalidation that could be lost.
 //! [`Leases`] let one caller compute while the others wait.
 
@@ -12,7 +12,7 @@ use ringfort_base::checksum::{self, HmacKey, Running};
 use ringfort_base::codec;
 
 pub const SOURCES_MAX: usize = 8;
-/// The longest content type of a result. The [`State`] takes the rest of the stored content type.
+/// The longest content type of a result. The [`SourcesDigest`] takes the rest of the stored content type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 200;
 /// How long a lease lasts. After that the next caller gets a ticket.
 pub const LEASE_MS: u64 = 30_000;
@@ -27,7 +27,7 @@ const PARAMETER: &str = "; ringfort-sources=";
 
 /// A digest of the versions of all sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State([u8; 16]);
+pub struct SourcesDigest([u8; 16]);
 
 /// Names the computation of one result from one state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ impl LastDrop {
     }
 }
 
-impl State {
+impl SourcesDigest {
     /// ETags alone are not enough, because they repeat after a value has been created and deleted.
     pub fn of<'s>(
         sources: impl Iterator<Item = (&'s IndexKey, Option<&'s Object>)>,
@@ -103,7 +103,7 @@ impl State {
 pub struct Ticket {
     /// The bucket and key of each source.
     pub sources: Vec<(String, Vec<u8>)>,
-    pub state: State,
+    pub state: SourcesDigest,
     /// None if the cluster had no [`DROPS_BUCKET`].
     pub last_drop: Option<LastDrop>,
 }
@@ -245,7 +245,7 @@ mod tests {
             )
         };
         let state = |key, object: Option<Object>, now_ms| {
-            State::of([(&place(key), object.as_ref())].into_iter(), now_ms)
+            SourcesDigest::of([(&place(key), object.as_ref())].into_iter(), now_ms)
         };
         let all = [
             state("a", None, 0),
@@ -264,21 +264,21 @@ mod tests {
 
     #[test]
     fn a_mark_has_golden_text_and_fits_only_its_state() {
-        let marked = State([1; 16]).mark("text/csv");
+        let marked = SourcesDigest([1; 16]).mark("text/csv");
         assert_eq!(
             marked,
             "text/csv; ringfort-sources=01010101010101010101010101010101"
         );
         assert_eq!(
             (
-                State([1; 16]).unmark(&marked),
-                State([2; 16]).unmark(&marked)
+                SourcesDigest([1; 16]).unmark(&marked),
+                SourcesDigest([2; 16]).unmark(&marked)
             ),
             (Some("text/csv"), None)
         );
         assert!(
             crate::kv::object::check_content_type(
-                &State([1; 16]).mark(&"x".repeat(CONTENT_TYPE_BYTES_MAX))
+                &SourcesDigest([1; 16]).mark(&"x".repeat(CONTENT_TYPE_BYTES_MAX))
             )
             .is_ok()
         );
@@ -289,7 +289,7 @@ mod tests {
         let secret = HmacKey::new(&[1; 32]);
         let older = Ticket {
             sources: vec![("b".into(), "k".into())],
-            state: State([7; 16]),
+            state: SourcesDigest([7; 16]),
             last_drop: None,
         };
         assert_eq!(

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::AuditAction;
 use crate::access::audit::record::AuditRecord;
-use crate::access::audit::{Attribution, Chain, Log, Outcome, Via};
+use crate::access::audit::{Attribution, AuditOutcome, Chain, Log, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
 use crate::app::AppCommand;
@@ -19,7 +19,7 @@ use crate::change_log::sink::SinkCommand;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::control::layout::Staged;
-use crate::control::members::{Change, Invite, LayoutCommit, Member};
+use crate::control::members::{ClusterChange, Invite, LayoutCommit, Member};
 use crate::control::part::Pause;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
@@ -320,7 +320,7 @@ pub enum Command {
     /// Like [`Command::Note`], but the entry also goes into [`State::access_audit`].
     NoteAccess,
     /// Changes nodes or layout.
-    Cluster(Change),
+    Cluster(ClusterChange),
     /// The control group continues without voters that are gone for good.
     Recovered {
         generation: u64,
@@ -424,17 +424,17 @@ impl Command {
 }
 
 impl Applied {
-    fn outcome(self) -> Option<Outcome> {
+    fn outcome(self) -> Option<AuditOutcome> {
         match self {
             Self::Made
             | Self::TokenAdded(_)
             | Self::InviteAdded(_)
             | Self::Admitted(_)
-            | Self::VersionAdded(_) => Some(Outcome::Made),
-            Self::Changed => Some(Outcome::Changed),
+            | Self::VersionAdded(_) => Some(AuditOutcome::Made),
+            Self::Changed => Some(AuditOutcome::Changed),
             Self::Unchanged | Self::AdmittedBefore(_) => None,
-            Self::Removed => Some(Outcome::Removed),
-            Self::Noted => Some(Outcome::Noted),
+            Self::Removed => Some(AuditOutcome::Removed),
+            Self::Noted => Some(AuditOutcome::Noted),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A file consists of a [`Row`] in a strongly consistent bucket, which refers to an upload, and
+//! A file consists of a [`FileMetadata`] in a strongly consistent bucket, which refers to an upload, and
 //! that upload's chunks in an internal last-write-wins bucket.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a
@@ -129,7 +129,7 @@ impl Extent {
 
 /// The metadata of one file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Row {
+pub struct FileMetadata {
     pub current: Option<Version>,
     /// Unfinished, replaced and pinned uploads whose chunks must be retained, oldest first.
     kept: Vec<RetainedUpload>,
@@ -200,7 +200,7 @@ pub enum Refusal {
     Dropped,
 }
 
-impl Row {
+impl FileMetadata {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::unseal(ROW_VERSION, ROW_CONTEXT, bytes)
     }

@@ -320,7 +320,7 @@ pub enum Response {
     Where(Holding),
     Rows {
         /// In the requested order.
-        rows: Vec<rows::Row>,
+        rows: Vec<rows::WireRow>,
         more: bool,
         /// Partitions that this node cannot serve. If there are any, the rows must be ignored.
         without: rows::Partitions,
@@ -370,7 +370,7 @@ pub struct ResponseFrame {
 
 /// Why a forwarded write stored nothing, as reported to the node that forwarded it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Failure {
+pub enum ForwardFailure {
     Refused(Refusal),
     Busy,
     DiskFull {
@@ -400,7 +400,7 @@ pub enum Ended {
         /// The owners that hold it durably.
         acked_by: Vec<NodeId>,
     },
-    Failed(Failure),
+    Failed(ForwardFailure),
     Unknown {
         /// The owners that are known to hold it durably.
         acked_by: Vec<NodeId>,

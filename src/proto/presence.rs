@@ -1,7 +1,7 @@
 //! Presence tracks which ids of a bucket are online.
 //!
 //! 1. The node that gets a renewal notes it in its [`table`], in memory.
-//! 2. An id is a key in an internal `siblings` bucket, with one [`Row`] for each node that holds
+//! 2. An id is a key in an internal `siblings` bucket, with one [`PresenceClaim`] for each node that holds
 //!    it. [`plan`] decides each write. One read gives all rows of an id, so a move between nodes is
 //!    never seen as a departure.
 //! 3. Every node watches that bucket and keeps a [`roster`]. It gives counts and events, and finds
@@ -54,7 +54,7 @@ pub fn bucket_of_rows(name: &str) -> Option<BucketId> {
 
 /// One node's statement that an id is present.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct PresenceClaim {
     pub node: NodeId,
     pub ttl_ms: u64,
     /// The wall time of the arrival. A move keeps it.
@@ -62,7 +62,7 @@ pub struct Row {
     pub value: Blob,
 }
 
-impl Row {
+impl PresenceClaim {
     pub fn encode(&self) -> Vec<u8> {
         codec::seal(VERSION, SEAL, self)
     }
@@ -87,7 +87,7 @@ impl Row {
 }
 
 /// Returns since when an id is present and its value, or `None` if it has no row.
-pub fn fold(rows: &[Row]) -> Option<(u64, &Blob)> {
+pub fn fold(rows: &[PresenceClaim]) -> Option<(u64, &Blob)> {
     Some((
         rows.iter().map(|row| row.since_ms).min()?,
         &rows.last()?.value,
@@ -104,7 +104,7 @@ pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Intent {
     /// The id is present at this row's node.
-    Hold(Row),
+    Hold(PresenceClaim),
     /// The id has timed out at this node.
     Release(NodeId),
     /// Removes the rows that are [abandoned](is_abandoned).
@@ -117,7 +117,7 @@ pub enum Intent {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
     pub replaces: Context,
-    pub row: Option<Row>,
+    pub row: Option<PresenceClaim>,
 }
 
 /// The write that makes this change; `None` if `stored` needs none. It names the siblings that it
@@ -127,7 +127,7 @@ pub fn plan(
     intent: &Intent,
     away_ms: impl Fn(NodeId) -> Option<u64>,
 ) -> Option<Write> {
-    let is_replaced = |old: &Row| match intent {
+    let is_replaced = |old: &PresenceClaim| match intent {
         Intent::Hold(new) => {
             old.node == new.node || old.value != new.value || away_ms(old.node).is_some()
         }
@@ -136,7 +136,7 @@ pub fn plan(
         Intent::Remove => true,
     };
 
-    let rows = Row::all_of(stored);
+    let rows = PresenceClaim::all_of(stored);
     let row = if let Intent::Hold(new) = intent {
         let is_stored = rows
             .iter()
@@ -144,7 +144,7 @@ pub fn plan(
         if is_stored && rows.iter().all(|old| old.value == new.value) {
             return None;
         }
-        Some(Row {
+        Some(PresenceClaim {
             since_ms: fold(&rows).map_or(new.since_ms, |(since_ms, _)| since_ms),
             ..new.clone()
         })
@@ -159,7 +159,7 @@ pub fn plan(
     let replaced = stored
         .siblings
         .iter()
-        .filter(|sibling| Row::of(sibling).is_none_or(|old| is_replaced(&old)));
+        .filter(|sibling| PresenceClaim::of(sibling).is_none_or(|old| is_replaced(&old)));
     for sibling in replaced {
         replaces.add(sibling.dot);
     }

@@ -149,3 +149,17 @@ pub fn invalid_field(field: &str, why: impl std::fmt::Display) -> Refused {
         field: Some(field.into()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Refused;
+
+    #[test]
+    fn a_refusal_from_the_leader_keeps_its_noun() {
+        for what in ["machine", "invite", "nodes", "weight"] {
+            let refused = Refused::not_found(what, "7");
+            let bytes = postcard::to_vec(&refused).unwrap();
+            assert_eq!(postcard::from_bytes::<Refused>(&bytes).unwrap(), refused);
+        }
+    }
+}

@@ -1,4 +1,4 @@
-//! A register gives each id one holder. An id is a strong key whose value is a [`Row`], and every
+//! A register gives each id one holder. An id is a strong key whose value is a [`RegisterRow`], and every
 //! change is a compare-and-set on it. So only the holder of the latest fence can save, whatever the
 //! clocks and heartbeats say. Those only decide when a rival may take the id (`tasks::lives`).
 //!
@@ -56,7 +56,7 @@ pub struct Stored {
 /// What is stored for an id. It is JSON, so that lists, watches and exports show it as they show
 /// any value.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Row {
+pub struct RegisterRow {
     pub fence: u64,
     /// The id of the holder's program session, which may have ended.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ fn also_null<'de, D: Deserializer<'de>>(
     Box::deserialize(deserializer).map(Some)
 }
 
-impl Row {
+impl RegisterRow {
     /// The program session that took the id last, unless it has released the id or its fence is
     /// void.
     pub fn holder(&self, floor: u64) -> Option<&str> {
@@ -167,5 +167,5 @@ pub struct RefusedState {
     pub by: String,
     pub at: String,
     /// The state, with the fence under which it was to be saved.
-    pub row: Row,
+    pub row: RegisterRow,
 }

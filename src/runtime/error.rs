@@ -15,7 +15,7 @@ use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::map::patch::Fault;
 use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::message::Failure;
+use ringfort_proto::message::ForwardFailure;
 use ringfort_proto::queue::options::InvalidJobOption;
 use ringfort_proto::refusal::{Reason, Refused};
 use ringfort_proto::tasks::TaskError;
@@ -458,19 +458,19 @@ impl From<Refused> for NodeError {
     }
 }
 
-impl From<Failure> for NodeError {
-    fn from(failure: Failure) -> Self {
+impl From<ForwardFailure> for NodeError {
+    fn from(failure: ForwardFailure) -> Self {
         match failure {
-            Failure::Refused(refusal) => Self::Refused(refusal),
-            Failure::Busy => Self::Busy,
-            Failure::LogFull => Self::LogFull,
-            Failure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
-            Failure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
-            Failure::TooLarge { len } => Self::TooLarge {
+            ForwardFailure::Refused(refusal) => Self::Refused(refusal),
+            ForwardFailure::Busy => Self::Busy,
+            ForwardFailure::LogFull => Self::LogFull,
+            ForwardFailure::DiskFull { reserve_mib: 0 } => Self::NoSpace,
+            ForwardFailure::DiskFull { reserve_mib } => Self::DiskFull { reserve_mib },
+            ForwardFailure::TooLarge { len } => Self::TooLarge {
                 len: usize::try_from(len).unwrap_or(usize::MAX),
             },
-            Failure::Corrupt(detail) => Self::Corrupt { detail },
-            Failure::NoQuorum { answered, need } => Self::TooFewOwners {
+            ForwardFailure::Corrupt(detail) => Self::Corrupt { detail },
+            ForwardFailure::NoQuorum { answered, need } => Self::TooFewOwners {
                 answered: answered.into(),
                 need: need.into(),
             },

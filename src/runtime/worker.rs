@@ -19,7 +19,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{Caught, Kind, Metered};
 use ringfort_base::time::Uptime;
 use ringfort_base::{exit, tasks};
-use ringfort_observe::restarts::{Restarts, Verdict};
+use ringfort_observe::restarts::{RestartVerdict, Restarts};
 
 mod rounds;
 
@@ -119,12 +119,12 @@ where
             let why = tasks::panic_message(panic.as_ref());
             stats.failed(&why);
             match restarts.failed(Uptime::now().as_millis()) {
-                Verdict::Again(pause) => {
+                RestartVerdict::Again(pause) => {
                     tracing::error!(task = name, why, "a task failed and is restarted");
                     tokio::time::sleep(pause).await;
                     stats.begun_again();
                 }
-                Verdict::GiveUp => exit_process(name, &why, "failed too often"),
+                RestartVerdict::GiveUp => exit_process(name, &why, "failed too often"),
             }
         }
     };

@@ -49,13 +49,13 @@ pub enum IndexError {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change<'a> {
+pub struct IndexChange<'a> {
     pub key: &'a [u8],
     /// The sealed object, or `None` to remove the key.
     pub object: Option<&'a [u8]>,
 }
 
-impl<'a> Change<'a> {
+impl<'a> IndexChange<'a> {
     pub fn all_of(changes: &'a [(&[u8], Option<RecordBytes>)]) -> Vec<Self> {
         changes
             .iter()
@@ -87,15 +87,15 @@ pub trait Index: Send + Sync + 'static {
         self.get_shared(key)
     }
     /// Applies changes in order. They are visible at once and become durable later.
-    fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError>;
+    fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError>;
     /// Stores one sealed object, or removes the key if that is `None`.
     fn apply_one(&self, key: &[u8], object: Option<&[u8]>) -> Result<(), IndexError> {
-        self.apply(&[Change { key, object }])
+        self.apply(&[IndexChange { key, object }])
     }
     /// Like [`Self::apply`], for objects that the index may keep instead of copying them. It starts
     /// no flush, so the caller must call [`Self::seal`] once the index [`Self::is_full`].
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
-        self.apply(&Change::all_of(changes))
+        self.apply(&IndexChange::all_of(changes))
     }
     /// Visits the keys in `from..to` in order until `visit` breaks.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError>;

@@ -306,7 +306,7 @@ pub struct Store<D: Disk, I: Index> {
     journal: Arc<Journal<D>>,
     /// The disk that holds the journal.
     disk: Arc<D>,
-    progress: Arc<follow::Progress>,
+    progress: Arc<follow::FollowerProgress>,
     actor: RwLock<Actor>,
 }
 
@@ -342,7 +342,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.journal
     }
 
-    pub fn progress(&self) -> &follow::Progress {
+    pub fn progress(&self) -> &follow::FollowerProgress {
         &self.progress
     }
 

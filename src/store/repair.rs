@@ -16,7 +16,7 @@ use crate::index::{Index, IndexError};
 use crate::journal::{JournalError, salvage};
 use crate::partition::fields::indexer;
 use crate::partition::open::{self, DiskStore, OpenError, Owner};
-use crate::partition::record::{self, Record};
+use crate::partition::record::{self, JournalRecord};
 use crate::partition::salvage::JournalTail;
 use crate::partition::summaries::scrub::ScrubOutcome;
 use crate::partition::summaries::{self, footprint};
@@ -68,7 +68,7 @@ pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, Ope
         .chain(salvage.remnants.values())
         .flatten()
     {
-        if let Some(Record::Object { key, object }) = record::decode(bytes) {
+        if let Some(JournalRecord::Object { key, object }) = record::decode(bytes) {
             add(key, object);
         }
     }

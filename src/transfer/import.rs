@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::import::refusal::FileRefusal;
-use crate::import::rows::{Entry, Format, ParseOptions, Row, Rows};
-use crate::import::storing::{ImportWriter, Progress};
+use crate::import::rows::{Format, ImportEntry, ImportRow, ParseOptions, Rows};
+use crate::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_base::time::WallTime;
 use ringfort_base::{compressed, rng};
 use ringfort_kv::Keys;
@@ -397,7 +397,7 @@ impl Import {
             bucket,
             existing,
             report,
-            Progress::new(to, survey.rows),
+            ProgressReporter::new(to, survey.rows),
         )
         .with_lease(lease);
         let stored = worker::block("importing", move || {
@@ -555,7 +555,7 @@ impl Survey {
         };
 
         let mut seen = HashSet::new();
-        while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
+        while let Some(ImportRow { line, entry }) = rows.next_row().map_err(failed)? {
             survey.rows += 1;
             match entry {
                 Ok(entry) => survey.add_entry(line, &entry, &mut seen),
@@ -581,7 +581,7 @@ impl Survey {
         Ok(survey)
     }
 
-    fn add_entry(&mut self, line: u64, entry: &Entry, seen: &mut HashSet<u64>) {
+    fn add_entry(&mut self, line: u64, entry: &ImportEntry, seen: &mut HashSet<u64>) {
         self.has_siblings |= entry.values.len() > 1;
         let key = entry.key.as_bytes();
         let digest = self.digest(key);
@@ -694,7 +694,7 @@ fn store_all(
 ) -> Result<ImportReport, NodeError> {
     let mut rows = open_rows(file, shape).map_err(|error| FileRefusal::unreadable(&error))?;
     let mut number = 0;
-    while let Some(Row { line, entry }) = rows
+    while let Some(ImportRow { line, entry }) = rows
         .next_row()
         .map_err(|error| FileRefusal::unreadable(&error))?
     {

@@ -22,10 +22,10 @@ use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::Rules;
-use ringfort_proto::paxos::operation::{OpRetention, Operation, Outcome, Request, etag};
+use ringfort_proto::paxos::operation::{OpRetention, Operation, OperationOutcome, Request, etag};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::paxos::read::{FastRead, Verdict};
+use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, Proposer, ProposerEffect, Start};
+use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
 const REQUESTS: usize = 80;
 /// Such a key stays deleted, so a longer run would add little.
@@ -410,17 +410,17 @@ impl Duel {
         }
         step.ended = (end != End::Unknown).then(|| self.queue.now());
         match end {
-            End::Done(Outcome::Found(found)) => {
+            End::Done(OperationOutcome::Found(found)) => {
                 self.last_seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
                 step.expects = Some(self.last_seen.map(|(op, _)| op));
             }
-            End::Done(Outcome::Written { dot, .. }) => {
+            End::Done(OperationOutcome::Written { dot, .. }) => {
                 self.last_seen = step.writes.flatten().map(|op| (op, dot))
             }
-            End::Done(Outcome::Refused(_, None)) => {
+            End::Done(OperationOutcome::Refused(_, None)) => {
                 (step.expects, step.writes) = (Some(None), None)
             }
-            End::Done(Outcome::Refused(..)) | End::Failed => {
+            End::Done(OperationOutcome::Refused(..)) | End::Failed => {
                 (step.expects, step.writes) = (None, None)
             }
             End::Done(other) => unreachable!("{other:?}"),
@@ -435,7 +435,7 @@ impl Duel {
         while let Some(effect) = self.owners[at].proposer.poll_effect() {
             let basis = self.owners[at].basis;
             match effect {
-                Effect::Start => {
+                ProposerEffect::Start => {
                     self.dots += BATCH_MAX;
                     let rules = self.rules();
                     let basis = self.basis(at);
@@ -477,16 +477,16 @@ impl Duel {
                         now,
                     );
                 }
-                Effect::Prepare { ballot, .. } => {
+                ProposerEffect::Prepare { ballot, .. } => {
                     self.prepares += 1;
                     self.send_all(at, &Message::Prepare(basis, ballot));
                 }
-                Effect::Accept { proposal, .. } => {
+                ProposerEffect::Accept { proposal, .. } => {
                     self.accepts += 1;
                     self.owners[at].proposed = Some(Arc::clone(&proposal));
                     self.send_all(at, &Message::Accept(basis, proposal));
                 }
-                Effect::Chosen(ballot) => {
+                ProposerEffect::Chosen(ballot) => {
                     let promise = Promise {
                         ballot,
                         epoch: basis.0,
@@ -494,19 +494,19 @@ impl Duel {
                     };
                     self.owners[at].promise = Some((promise, self.owners[at].proposed.take()));
                 }
-                Effect::HandOver {
+                ProposerEffect::HandOver {
                     ticket,
                     request,
                     deadline_ms,
                 } if !self.rng.chance(self.weather.hand_overs) => {
                     self.push(at, ticket, request, deadline_ms, true)
                 }
-                Effect::HandOver {
+                ProposerEffect::HandOver {
                     ticket,
                     request,
                     deadline_ms,
                 } => self.send(at, 0, Message::HandOver(ticket, request, deadline_ms)),
-                Effect::End(ticket, end) => self.end(ticket, end),
+                ProposerEffect::End(ticket, end) => self.end(ticket, end),
             }
         }
         if let Some(due) = self.owners[at].proposer.poll_timeout() {
@@ -565,17 +565,19 @@ impl Duel {
                 };
                 let Some(verdict) = fast_read
                     .holds(node_of(from), object, now)
-                    .or((fast_read.until_ms() <= now).then_some(Verdict::Doubt))
+                    .or((fast_read.until_ms() <= now).then_some(ReadVerdict::Doubt))
                 else {
                     return;
                 };
                 self.fast_reads.remove(&ticket);
                 match verdict {
-                    Verdict::Chosen(object) => self.end(
+                    ReadVerdict::Chosen(object) => self.end(
                         ticket,
-                        End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
+                        End::Done(OperationOutcome::Found(
+                            Cell::of(object.as_deref()).state.value,
+                        )),
                     ),
-                    Verdict::Doubt => {
+                    ReadVerdict::Doubt => {
                         self.push(at, ticket, Operation::Read.into(), now + TIMEOUT, false)
                     }
                 }

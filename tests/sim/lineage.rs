@@ -7,7 +7,7 @@ use crate::check::{Promise, Violation};
 use crate::queue_model::Model;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::{Ballot, Cell};
-use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 use ringfort_proto::paxos::proposer::{BATCH_MAX, End};
 use ringfort_proto::sink_id::SinkId;
 
@@ -69,10 +69,13 @@ impl Lineage {
         let mut steps = BTreeMap::new();
         for pair in batch {
             match pair {
-                (_, End::Done(Outcome::Written { dot, .. })) => proposal.versions.push(*dot),
-                (Operation::Queue(step), End::Done(Outcome::Stepped { reply, dot, at_ms }))
-                    if ballot_of(*dot) == ballot =>
-                {
+                (_, End::Done(OperationOutcome::Written { dot, .. })) => {
+                    proposal.versions.push(*dot)
+                }
+                (
+                    Operation::Queue(step),
+                    End::Done(OperationOutcome::Stepped { reply, dot, at_ms }),
+                ) if ballot_of(*dot) == ballot => {
                     steps.insert(dot, (step, reply, at_ms));
                 }
                 _ => {}

@@ -9,7 +9,7 @@ use crate::rng::Rng;
 use ringfort_base::id::OpId;
 use ringfort_proto::change_log::delivery::Answer;
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
-use ringfort_proto::change_log::progress::Progress;
+use ringfort_proto::change_log::progress::DeliveryProgress;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::object::Stamp;
@@ -90,10 +90,10 @@ impl ChangeLog {
 }
 
 /// The union of what the senders have written.
-pub fn progress_in<'a>(objects: impl IntoIterator<Item = &'a Object>) -> Progress {
-    let mut all = Progress::default();
+pub fn progress_in<'a>(objects: impl IntoIterator<Item = &'a Object>) -> DeliveryProgress {
+    let mut all = DeliveryProgress::default();
     objects
         .into_iter()
-        .for_each(|object| all.merge(&Progress::of(Some(object))));
+        .for_each(|object| all.merge(&DeliveryProgress::of(Some(object))));
     all
 }

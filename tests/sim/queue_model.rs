@@ -4,7 +4,7 @@
 use crate::check::{Promise, Violation};
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::SKEW_MS;
-use ringfort_proto::queue::step::{JobCommand, Reply, Report, Step, TargetJobs};
+use ringfort_proto::queue::step::{JobCommand, QueueStep, Reply, Report, TargetJobs};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -50,15 +50,15 @@ impl Job {
 }
 
 impl Model {
-    pub fn follow(&mut self, step: &Step, reply: &Reply, now: u64) -> Result<(), Violation> {
-        if let Step::ReportAndTake {
+    pub fn follow(&mut self, step: &QueueStep, reply: &Reply, now: u64) -> Result<(), Violation> {
+        if let QueueStep::ReportAndTake {
             job,
             take,
             report,
             next,
         } = step
         {
-            let report = Step::Report {
+            let report = QueueStep::Report {
                 job: *job,
                 take: *take,
                 report: report.clone(),
@@ -69,7 +69,7 @@ impl Model {
                 _ => return self.follow(&report, reply, now),
             };
             self.follow(&report, &Reply::Noted, now)?;
-            return self.follow(&Step::from(*next), taken, now);
+            return self.follow(&QueueStep::from(*next), taken, now);
         }
 
         self.pass_time(now);
@@ -106,10 +106,10 @@ impl Model {
             .extend(self.line.extract_if(.., |job| job.is_over(now)));
     }
 
-    fn allows(&mut self, step: &Step, reply: &Reply, now: u64) -> bool {
+    fn allows(&mut self, step: &QueueStep, reply: &Reply, now: u64) -> bool {
         let next = self.line.first_mut().filter(|job| !job.pauses(now));
         match (step, reply, next) {
-            (Step::Put(new), Reply::Put(id), _) => {
+            (QueueStep::Put(new), Reply::Put(id), _) => {
                 self.enter(Job {
                     id: *id,
                     number: 0,
@@ -123,8 +123,8 @@ impl Model {
                 });
                 true
             }
-            (Step::Put(new), Reply::Duplicate(_), _) => new.name.is_some(),
-            (Step::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
+            (QueueStep::Put(new), Reply::Duplicate(_), _) => new.name.is_some(),
+            (QueueStep::Take { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
                     used: job.used + 1,
                     phase: Phase::Held(taken.take),
@@ -133,7 +133,7 @@ impl Model {
                 };
                 (taken.job, taken.nth_try) == (job.id, job.used)
             }
-            (Step::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
+            (QueueStep::Lease { lease_ms }, Reply::Taken(taken), Some(job)) => {
                 *job = Job {
                     phase: Phase::Held(taken.take),
                     pause: (now, now, *lease_ms),
@@ -141,12 +141,12 @@ impl Model {
                 };
                 (taken.job, taken.nth_try) == (job.id, job.used + 1)
             }
-            (Step::Take { .. } | Step::Lease { .. }, Reply::Nothing, None)
-            | (Step::Advance, Reply::Nothing, _) => true,
-            (Step::Report { job, take, report }, ..) => {
+            (QueueStep::Take { .. } | QueueStep::Lease { .. }, Reply::Nothing, None)
+            | (QueueStep::Advance, Reply::Nothing, _) => true,
+            (QueueStep::Report { job, take, report }, ..) => {
                 *reply == self.report(*job, *take, report, now)
             }
-            (Step::Order(order, TargetJobs::All), Reply::Ordered { jobs, left: 0 }, _) => {
+            (QueueStep::Order(order, TargetJobs::All), Reply::Ordered { jobs, left: 0 }, _) => {
                 let mut dead = std::mem::take(&mut self.dead);
                 dead.sort_by_key(|job| job.number);
                 let anew = |job: &Job| Job {

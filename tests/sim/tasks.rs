@@ -12,10 +12,12 @@ use crate::rng::Rng;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::tasks::definition::{Document, On, Overlap};
-use ringfort_proto::tasks::ledger::{End, Outcome, Row};
+use ringfort_proto::tasks::ledger::{End, LedgerOutcome, LedgerRow};
 use ringfort_proto::tasks::program::{Holder, Life};
-use ringfort_proto::tasks::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
-use ringfort_proto::tasks::state::{Change, Decision, Leader, TaskCommand, Tasks};
+use ringfort_proto::tasks::scheduler::{
+    Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse,
+};
+use ringfort_proto::tasks::state::{Decision, Leader, TaskChange, TaskCommand, Tasks};
 
 const NAMES: [&str; 3] = ["called", "taken", "always"];
 const DAY_MS: u64 = 86_400_000;
@@ -90,7 +92,7 @@ struct World {
     has_wild_clocks: bool,
     fences: BTreeMap<(usize, u64), Fence>,
     /// The ledger's bucket.
-    ledgers: [BTreeMap<u64, Row>; 3],
+    ledgers: [BTreeMap<u64, LedgerRow>; 3],
     /// By task, the last tick that was decided, or the time of a later rewind.
     decided_ms: BTreeMap<String, u64>,
     counts: Counts,
@@ -265,10 +267,12 @@ impl World {
             }
             Event::Request(node, asker, request) => {
                 match self.schedule(node, |it, tasks, now| it.handle(tasks, request, now)) {
-                    Some(Step::Propose { command, then }) => {
+                    Some(SchedulerStep::Propose { command, then }) => {
                         self.send(Event::Commit(command, Some((node, asker, then))))
                     }
-                    Some(Step::Answer(response)) => self.send(Event::Response(asker, response)),
+                    Some(SchedulerStep::Answer(response)) => {
+                        self.send(Event::Response(asker, response))
+                    }
                     None => {}
                 }
             }
@@ -319,7 +323,7 @@ impl World {
                         .settled()
                         .last()
                         .map_or(0, |row| row.number);
-                    self.send(Event::Commit(Change::Trim { copied }.of(name), None));
+                    self.send(Event::Commit(TaskChange::Trim { copied }.of(name), None));
                 }
             }
         }
@@ -333,7 +337,7 @@ impl World {
                 self.after(
                     0,
                     Event::Commit(
-                        Change::Resume {
+                        TaskChange::Resume {
                             at_ms: self.wall_ms(),
                         }
                         .of(name),
@@ -377,10 +381,10 @@ impl World {
             _ => {
                 let at_ms = self.wall_ms();
                 let changes = [
-                    Change::Pause,
-                    Change::Resume { at_ms },
-                    Change::Resume { at_ms },
-                    Change::RunNow { at_ms },
+                    TaskChange::Pause,
+                    TaskChange::Resume { at_ms },
+                    TaskChange::Resume { at_ms },
+                    TaskChange::RunNow { at_ms },
                 ];
                 let change = self.rng.pick(&changes).clone();
                 self.after(0, Event::Commit(change.of(NAMES[node]), None));
@@ -403,18 +407,18 @@ impl World {
         let request = match holds {
             Some((fence, done_ms)) if self.now() >= done_ms => {
                 let failures = if name == "called" {
-                    [Outcome::Failed, Outcome::Missed]
+                    [LedgerOutcome::Failed, LedgerOutcome::Missed]
                 } else {
-                    [Outcome::Failed; 2]
+                    [LedgerOutcome::Failed; 2]
                 };
                 let outcome = if self.mishap(25) {
                     *self.rng.pick(&failures)
                 } else {
-                    Outcome::Ok
+                    LedgerOutcome::Ok
                 };
                 self.workers[worker].holds = None;
                 return self.send(Event::Commit(
-                    Change::Report {
+                    TaskChange::Report {
                         fence,
                         end: End::new(outcome, "", self.wall_ms()),
                     }
@@ -479,7 +483,7 @@ impl World {
     ) -> Result<(), String> {
         let tries =
             |log: &Tasks| NAMES.map(|name| log.all[name].current().map(|current| current.fence));
-        let is_report = matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, Change::Report { .. }));
+        let is_report = matches!(&command, TaskCommand::Change { change, .. } if matches!(**change, TaskChange::Report { .. }));
         let before = tries(&self.log);
         let now_ms = self.now();
         if Rc::make_mut(&mut self.log).apply(command.clone()).is_err() {
@@ -508,7 +512,7 @@ impl World {
         let TaskCommand::Change { name, change } = command else {
             return Ok(());
         };
-        let Change::Decide {
+        let TaskChange::Decide {
             at_ms, decision, ..
         } = *change
         else {
@@ -558,7 +562,8 @@ impl World {
                     .map(|row| (row.number, row.clone())),
             );
             if !rows.values().any(|row| {
-                row.end.outcome == Outcome::Ok && row.end.at_ms + 2 * INTERVAL_MS > self.wall_ms()
+                row.end.outcome == LedgerOutcome::Ok
+                    && row.end.at_ms + 2 * INTERVAL_MS > self.wall_ms()
             }) {
                 return Err(format!(
                     "`{name}` does not run after the faults: {:?}",

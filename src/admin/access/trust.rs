@@ -17,7 +17,7 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
-use ringfort_proto::control::trust::{Replacement, Step, TrustCommand};
+use ringfort_proto::control::trust::{Replacement, TrustCommand, TrustStep};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisQuery, DiagnosisResponse};
 use ringfort_proto::secret::Secret;
@@ -80,11 +80,11 @@ fn advice(state: &State) -> Vec<String> {
     let is_dialed_by_site = state.site_link().is_some_and(|link| link.dial().is_none());
     let all = [
         (
-            step == Some(Step::Prepare),
+            step == Some(TrustStep::Prepare),
             "Give every device and program both certificates, which `ringfort ca` prints. For a trust store that imports one at a time, `ringfort ca --new` prints the new one. Then run `ringfort ca switch`.",
         ),
         (
-            step == Some(Step::Switch),
+            step == Some(TrustStep::Switch),
             "Run `ringfort ca finish`. Earlier invites no longer work.",
         ),
         (
@@ -92,7 +92,7 @@ fn advice(state: &State) -> Vec<String> {
             "After the switch, the second site needs a new line from `ringfort site invite`. Its changes wait until then.",
         ),
         (
-            step == Some(Step::Finish),
+            step == Some(TrustStep::Finish),
             "A device is safe from the old key once it no longer has the old certificate.",
         ),
     ];
@@ -155,9 +155,13 @@ impl TrustService {
 
     /// Begins a step unless it has begun, and waits up to `TIMEOUT` for the members to complete
     /// it.
-    pub async fn order(&self, caller: &Caller, step: Step) -> Result<AuthorityStatus, NodeError> {
+    pub async fn order(
+        &self,
+        caller: &Caller,
+        step: TrustStep,
+    ) -> Result<AuthorityStatus, NodeError> {
         self.control.group.catch_up().await?;
-        if step == Step::Prepare {
+        if step == TrustStep::Prepare {
             self.pin().await?;
             self.wait_until(|state| state.sections.trust.is_enforced)
                 .await;
@@ -167,7 +171,7 @@ impl TrustService {
         state.check_step(step)?;
         let cluster = self.identity.cluster;
         let authority = match &state.sections.trust.replacement {
-            Some(open) if step != Step::Prepare || open.step == step => open.authority,
+            Some(open) if step != TrustStep::Prepare || open.step == step => open.authority,
             Some(_) | None => {
                 self.with_files(move |dir| replacement::create(dir, cluster))
                     .await?
@@ -206,7 +210,7 @@ impl TrustService {
     /// Performs this node's part of the current step. `done` is the last step that this process has
     /// checked against its files. Each process checks again, because the files may have been
     /// restored from a snapshot.
-    async fn follow(&self, done: &mut Option<([u8; 32], Step)>) -> Result<(), NodeError> {
+    async fn follow(&self, done: &mut Option<([u8; 32], TrustStep)>) -> Result<(), NodeError> {
         let node = self.identity.node;
         let state = self.control.state();
         if state.member(node).is_none() || self.control.check_membership().is_err() {
@@ -402,11 +406,11 @@ impl Subsystem for TrustService {
 }
 
 /// Pins this node's key, and follows the replacement of the authority.
-impl Worker<Option<([u8; 32], Step)>> for TrustService {
+impl Worker<Option<([u8; 32], TrustStep)>> for TrustService {
     const NAME: &str = "trust";
     const STOP: Stop = Stop::Never;
 
-    async fn work(self: &Arc<Self>, done: &mut Option<([u8; 32], Step)>) -> Wake {
+    async fn work(self: &Arc<Self>, done: &mut Option<([u8; 32], TrustStep)>) -> Wake {
         let failure = Box::pin(self.follow(done)).await.err();
         *self.failure.lock() = failure.as_ref().map(ToString::to_string);
         let Some(error) = failure else {

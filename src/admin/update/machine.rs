@@ -21,7 +21,9 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::control::update::{Action, Local, Progress, Rollout, Stage, UpdateCommand};
+use ringfort_proto::control::update::{
+    Action, Local, MachineProgress, Rollout, Stage, UpdateCommand,
+};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::level::Level;
@@ -90,7 +92,7 @@ impl MissingPeers {
         let is_down = |node: &NodeId| {
             let may_restart = matches!(
                 rollout.machines.get(node),
-                Some(Progress::Ready | Progress::Away)
+                Some(MachineProgress::Ready | MachineProgress::Away)
             );
             self.0.entry(*node).or_insert_with(time::mono).elapsed()
                 >= if may_restart { RESTART_MAX } else { DOWN_AFTER }
@@ -200,7 +202,7 @@ impl Updates {
             Action::Wait => return Ok(TICK),
             Action::Fetch if !self.fetch_from_peers(rollout).await? => return Ok(TICK),
             Action::Fetch => {}
-            Action::Report(Progress::Ready) => {
+            Action::Report(MachineProgress::Ready) => {
                 self.update_slots(|slots| slots.refused = None).await?;
                 // The start of an update ends the rollback window of the previous one. The new
                 // release needs the previous update's launcher.
@@ -216,14 +218,14 @@ impl Updates {
 
                 let release = &rollout.release;
                 let progress = match self.preflight(release, &launcher).await {
-                    Ok(()) => Progress::Ready,
-                    Err(error) => Progress::Failed {
+                    Ok(()) => MachineProgress::Ready,
+                    Err(error) => MachineProgress::Failed {
                         reason: format!("release {release} does not run on this machine: {error}"),
                     },
                 };
                 self.report(rollout, progress).await?;
             }
-            Action::Report(Progress::Updated { .. }) => {
+            Action::Report(MachineProgress::Updated { .. }) => {
                 // Leave out the 503s of `/readyz`, which the probation itself causes.
                 let mut counts = Vec::from(self.telemetry.counts());
                 counts.remove(Operation::Other as usize);
@@ -232,9 +234,9 @@ impl Updates {
                     .filter_map(|counts| counts.classes.last())
                     .sum();
 
-                let was_away = rollout.machines.get(&me) == Some(&Progress::Away);
+                let was_away = rollout.machines.get(&me) == Some(&MachineProgress::Away);
                 let (away_ms, failed) = if was_away { (away_ms, failed) } else { (0, 0) };
-                self.report(rollout, Progress::Updated { away_ms, failed })
+                self.report(rollout, MachineProgress::Updated { away_ms, failed })
                     .await?;
             }
             Action::Report(progress) => self.report(rollout, progress).await?,
@@ -304,7 +306,7 @@ impl Updates {
         .await
     }
 
-    async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
+    async fn report(&self, rollout: &Rollout, progress: MachineProgress) -> Result<(), NodeError> {
         let me = Caller::local_named(&self.cluster.who.name);
         let command = UpdateCommand::Report {
             node: self.cluster.who.node,
@@ -386,7 +388,8 @@ impl Updates {
                 "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
                 rollout.release
             );
-            self.report(rollout, Progress::Failed { reason }).await?;
+            self.report(rollout, MachineProgress::Failed { reason })
+                .await?;
             return Ok(true);
         };
 
@@ -406,7 +409,8 @@ impl Updates {
                 CopyResult::Whole => {
                     if let Err(error) = self.unpack(None, None).await? {
                         let reason = error.to_string();
-                        self.report(rollout, Progress::Failed { reason }).await?;
+                        self.report(rollout, MachineProgress::Failed { reason })
+                            .await?;
                     }
                     return Ok(true);
                 }
@@ -421,7 +425,8 @@ impl Updates {
         let reason =
             "no machine has its file any more; upload or install it again, and resume the update"
                 .to_owned();
-        self.report(rollout, Progress::Failed { reason }).await?;
+        self.report(rollout, MachineProgress::Failed { reason })
+            .await?;
         Ok(true)
     }
 

@@ -11,7 +11,7 @@ use ringfort_base::limits::PROBATION;
 use ringfort_base::{release, schema, time};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
-use ringfort_proto::control::update::{Progress, Rollout, Stage};
+use ringfort_proto::control::update::{MachineProgress, Rollout, Stage};
 use ringfort_proto::release_file::Preview;
 use ringfort_runtime::cluster::status::is_synced;
 
@@ -164,13 +164,13 @@ fn view(rollout: &Rollout, state: &State) -> RolloutView {
             };
             match rollout.machines.get(node) {
                 None => {}
-                Some(Progress::Ready) => view.state = MachineState::Ready,
-                Some(Progress::Away) => view.state = MachineState::Restarting,
-                Some(Progress::Updated { away_ms, failed }) => {
+                Some(MachineProgress::Ready) => view.state = MachineState::Ready,
+                Some(MachineProgress::Away) => view.state = MachineState::Restarting,
+                Some(MachineProgress::Updated { away_ms, failed }) => {
                     (view.state, view.away_ms, view.failed_requests) =
                         (MachineState::Updated, Some(*away_ms), Some(*failed));
                 }
-                Some(Progress::Failed { reason }) => {
+                Some(MachineProgress::Failed { reason }) => {
                     (view.state, view.reason) = (MachineState::Failed, Some(reason.clone()))
                 }
             }

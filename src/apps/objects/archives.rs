@@ -10,7 +10,7 @@ use ringfort_control::consensus::Consensus;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::Row;
+use ringfort_proto::app::row::ObjectRow;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::object::{Action, Condition, Update};
 use ringfort_proto::paxos::operation::etag;
@@ -21,7 +21,7 @@ impl Objects {
     pub(super) async fn read_archive(
         &self,
         object: &ResolvedObject,
-        row: &Row,
+        row: &ObjectRow,
     ) -> Result<Option<(Blob, String)>, ObjectError> {
         let objects_bucket = object.key.bucket();
 

@@ -20,8 +20,8 @@ use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::queues::UNCHARGED_ROW_BYTES;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
-use ringfort_proto::app::row::{Put, Row};
-use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job_keys};
+use ringfort_proto::app::row::{ObjectRow, Put};
+use ringfort_proto::app::turn::{ObjectChange, Refusal, Trigger, Turn, TurnStep, derive_job_keys};
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
 use ringfort_proto::paxos::operation::etag;
@@ -86,11 +86,11 @@ fn put_quota_bytes(put: &Put) -> usize {
 /// Also validates the jobs, because a job that its queue would reject must fail the call before the
 /// commit.
 fn prepare_jobs(
-    mut change: Change,
+    mut change: ObjectChange,
     call: &ObjectCall,
     device: Option<Tag>,
     now_ms: u64,
-) -> Result<Change, MethodError> {
+) -> Result<ObjectChange, MethodError> {
     for Put {
         key, value, job, ..
     } in &mut change.out
@@ -122,7 +122,7 @@ fn prepare_jobs(
 }
 
 /// Records which buckets and queues a method fills, for the diagnostics.
-fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, MethodError>) {
+fn record_puts(object: &ResolvedObject, export: &str, change: &Result<ObjectChange, MethodError>) {
     if let (Ok(change), Some(version)) = (change, &object.current.version) {
         for put in &change.out {
             version.record_put(export, &put.bucket);
@@ -189,7 +189,7 @@ impl Objects {
         let mut prefetched_row = None;
         let mut has_run = false;
         loop {
-            has_run |= matches!(step, Step::Run { .. });
+            has_run |= matches!(step, TurnStep::Run { .. });
             if let Some(result) = turn.take_response() {
                 if result.is_ok() && !has_run {
                     record_repeat(&object, call);
@@ -203,38 +203,38 @@ impl Objects {
                         .map_err(ObjectError::Refused),
                 );
             }
-            if let Step::Write(Action::Put { body, .. }, _) = &step {
+            if let TurnStep::Write(Action::Put { body, .. }, _) = &step {
                 put_bytes += self.row_quota_bytes(&object, turn.row(), body.0.len());
             }
 
             step = match step {
-                Step::End => return Ok(()),
-                Step::Read if began.elapsed() > CALL_TIMEOUT => {
+                TurnStep::End => return Ok(()),
+                TurnStep::Read if began.elapsed() > CALL_TIMEOUT => {
                     return Err(unavailable("the call timed out"));
                 }
-                Step::Read | Step::Confirm => {
+                TurnStep::Read | TurnStep::Confirm => {
                     let value = match prefetched_row.take() {
                         Some(value) => value,
                         None => self.read_row(&object, call).await?,
                     };
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
-                Step::ReadArchive => {
+                TurnStep::ReadArchive => {
                     turn.on_archive_read(self.read_archive(&object, turn.row()).await?, now_ms())
                 }
-                Step::WriteArchive(action, condition) => {
+                TurnStep::WriteArchive(action, condition) => {
                     let Some(etag) = Box::pin(self.write_archive(&object, action, condition)).await
                     else {
                         return Ok(());
                     };
                     turn.on_archive_written(etag, now_ms())
                 }
-                Step::Run { wake_at } => {
+                TurnStep::Run { wake_at } => {
                     let Some(outcome) = self
                         .run_method(&object, call, &turn, wake_at, &mut prefetched_row)
                         .await?
                     else {
-                        step = Step::Read;
+                        step = TurnStep::Read;
                         continue;
                     };
                     // The method has had no effect yet. The write's condition alone would not stop
@@ -249,13 +249,13 @@ impl Objects {
                     };
                     turn.on_method_result(outcome.map_err(|error| error.to_string()), now_ms())
                 }
-                Step::Deliver => {
+                TurnStep::Deliver => {
                     let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn)).await;
                     turn.remove_delivered(&delivered);
                     turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
                     turn.on_delivered(outcome.map_err(|error| error.to_string()), now_ms())
                 }
-                Step::Write(action, condition) => match self
+                TurnStep::Write(action, condition) => match self
                     .write(&object, &turn, action, condition)
                     .await
                 {
@@ -312,20 +312,20 @@ impl Objects {
         read.map_err(unavailable)
     }
 
-    fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> Step {
+    fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> TurnStep {
         match self.keys.strong().read_local(&object.key) {
             // A full log refuses a write before its condition is checked, but the current row may
             // need no write.
             Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
                 turn.start_from_local_row(row_and_etag(value.as_ref()), self.cluster.time_ms())
             }
-            _ => Step::Read,
+            _ => TurnStep::Read,
         }
     }
 
     /// The bytes that writing an object's row charges to a device's write quota. A bucket with a
     /// change log costs more, because the log keeps every version of the row.
-    fn row_quota_bytes(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
+    fn row_quota_bytes(&self, object: &ResolvedObject, row: &ObjectRow, bytes: usize) -> u64 {
         if bytes <= LOGGED_ROW_UNCHARGED_BYTES {
             return 0;
         }
@@ -368,7 +368,7 @@ impl Objects {
         turn: &Turn,
         wake_at: Option<u64>,
         prefetched_row: &mut Option<Option<Sibling>>,
-    ) -> Result<Option<Result<Change, MethodError>>, ObjectError> {
+    ) -> Result<Option<Result<ObjectChange, MethodError>>, ObjectError> {
         let row = turn.row();
         let ObjectCall {
             class,
@@ -489,7 +489,7 @@ impl Objects {
         outcome: CallOutcome,
         input: &MethodInput<'_>,
         time: ClusterTime,
-    ) -> Result<Option<Result<Change, MethodError>>, ObjectError> {
+    ) -> Result<Option<Result<ObjectChange, MethodError>>, ObjectError> {
         let result = match outcome.map(http::Response::into_body) {
             Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
@@ -522,7 +522,7 @@ impl Objects {
         call: &ObjectCall,
         json: &[u8],
         time: ClusterTime,
-    ) -> Result<Result<Change, MethodError>, ObjectError> {
+    ) -> Result<Result<ObjectChange, MethodError>, ObjectError> {
         let change = if json.len() <= CHANGE_BYTES_MAX {
             serde_json::from_slice(json).ok()
         } else {
@@ -557,7 +557,7 @@ impl Objects {
         if change.wake_at.is_some() {
             change.seed = Some(Tag(draw()));
         }
-        Ok(Ok(Change {
+        Ok(Ok(ObjectChange {
             doubt_ms: time.doubt_ms,
             ..change
         }))

@@ -6,7 +6,7 @@ use super::Objects;
 use ringfort_base::search::Phrase;
 use ringfort_features::kv_requests::forward_range;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::Row;
+use ringfort_proto::app::row::ObjectRow;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -24,21 +24,21 @@ pub enum IdSearch<'a> {
 pub struct ListedObject {
     pub id: String,
     pub written_ms: u64,
-    pub row: Result<Row, NodeError>,
+    pub row: Result<ObjectRow, NodeError>,
 }
 
 impl Objects {
     /// Reads an object's row. An object that does not exist yields a row without state.
-    pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<Row, NodeError> {
+    pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<ObjectRow, NodeError> {
         let value = self
             .keys
             .strong()
             .read(&self.resolve(class, id)?.key)
             .await?;
         let Some((_, body)) = value.as_ref().and_then(|value| value.live(0)) else {
-            return Ok(Row::default());
+            return Ok(ObjectRow::default());
         };
-        Ok(Row::decode(&body.0).ok_or(ObjectError::Refused(Refusal::Unreadable))?)
+        Ok(ObjectRow::decode(&body.0).ok_or(ObjectError::Refused(Refusal::Unreadable))?)
     }
 
     /// A page of a class's objects, and the id after which the next page begins.

@@ -27,7 +27,7 @@ use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
 use crate::call::{Call, CallError, CallOutcome, Role};
-use crate::failure::{Failure, NativeStack};
+use crate::failure::{EngineFailure, NativeStack};
 use crate::messages::ServerFailure;
 use crate::secrets::{Mask, SecretValues};
 use crate::version::{CallReceiver, Version};
@@ -154,9 +154,10 @@ impl OpenCall {
 
 impl Process {
     /// Spawns an engine process, and waits until it has loaded the app's code.
-    pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
-        let (child, socket) = spawn()
-            .map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
+    pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, EngineFailure> {
+        let (child, socket) = spawn().map_err(|error| {
+            EngineFailure::Process(format!("its process cannot be started: {error}"))
+        })?;
 
         let mut ticks =
             tokio::time::interval_at((time::mono() + TICK_INTERVAL).into(), TICK_INTERVAL);
@@ -236,8 +237,8 @@ impl Process {
         while self.requests.next().await.is_some() {}
     }
 
-    fn handle_process_loss(&mut self, failure: Failure) {
-        if matches!(failure, Failure::Killed(_)) {
+    fn handle_process_loss(&mut self, failure: EngineFailure) {
+        if matches!(failure, EngineFailure::Killed(_)) {
             let attempts = self
                 .calls
                 .values()
@@ -250,7 +251,7 @@ impl Process {
         self.abandon_calls();
     }
 
-    fn mark_broken(&mut self, failure: Failure, call: Option<u64>) {
+    fn mark_broken(&mut self, failure: EngineFailure, call: Option<u64>) {
         if std::mem::replace(&mut self.phase, ProcessPhase::Broken) != ProcessPhase::Broken {
             self.version.record_process_death(
                 self.role,
@@ -277,7 +278,10 @@ impl Process {
     }
 
     /// Handles one event. An error means that the process is lost.
-    async fn handle_next_event(&mut self, queue: Option<&CallReceiver>) -> Result<(), Failure> {
+    async fn handle_next_event(
+        &mut self,
+        queue: Option<&CallReceiver>,
+    ) -> Result<(), EngineFailure> {
         let free_slots = OPEN_CALLS_MAX - self.calls.len();
         let mut new_calls = Vec::new();
         let receive_calls = async {
@@ -321,7 +325,7 @@ impl Process {
         Ok(())
     }
 
-    fn tick(&mut self) -> Result<(), Failure> {
+    fn tick(&mut self) -> Result<(), EngineFailure> {
         self.input.shrink_to(BUFFER_BYTES_KEPT);
         self.output.shrink_to(BUFFER_BYTES_KEPT);
 
@@ -344,7 +348,7 @@ impl Process {
             SILENT_TICKS_MAX
         };
         if self.silent_ticks > silent_ticks_max {
-            return Err(Failure::Process(
+            return Err(EngineFailure::Process(
                 "its process stopped answering, and was killed".to_owned(),
             ));
         }
@@ -467,7 +471,7 @@ impl Process {
         {
             Some(response) => self.finish_call(call, Ok(response)),
             None => {
-                self.version.record_failure(Failure::Process(
+                self.version.record_failure(EngineFailure::Process(
                     "its response has an invalid header, or too many".to_owned(),
                 ));
                 self.finish_call(call, Err(CallError::Failed(String::new())));
@@ -515,7 +519,7 @@ impl Process {
         self.reply_ends.push(self.output.len());
     }
 
-    fn read_messages(&mut self) -> Result<(), Failure> {
+    fn read_messages(&mut self) -> Result<(), EngineFailure> {
         self.silent_ticks = 0;
         let mut input = std::mem::take(&mut self.input);
         let mut rest = input.as_slice();
@@ -530,7 +534,7 @@ impl Process {
         Ok(())
     }
 
-    fn handle_message(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
+    fn handle_message(&mut self, message: ToNode<'_>) -> Result<(), EngineFailure> {
         let is_loading = self.phase == ProcessPhase::Loading;
         match message {
             ToNode::Log { level, parts } => {
@@ -539,7 +543,7 @@ impl Process {
                     .log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
             ToNode::Unconfined { why } if is_loading => {
-                return Err(Failure::Process(format!(
+                return Err(EngineFailure::Process(format!(
                     "this machine cannot confine its process with seccomp: {why}"
                 )));
             }
@@ -557,7 +561,7 @@ impl Process {
                 self.phase = ProcessPhase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => {
-                return Err(Failure::Call(cause, thrown));
+                return Err(EngineFailure::Call(cause, thrown));
             }
             ToNode::Snapshot { snapshot, stack } => {
                 self.native_stack = Some(NativeStack {
@@ -626,7 +630,7 @@ impl Process {
             .finish_call(open.call, outcome, open.obstacle.is_some());
     }
 
-    async fn cause_of_death(&mut self) -> Failure {
+    async fn cause_of_death(&mut self) -> EngineFailure {
         if let Some(stack) = self.native_stack.take() {
             let sender = if stack.snapshot.is_external {
                 "; another process sent the signal"
@@ -637,26 +641,26 @@ impl Process {
                 "its process ended by {}{sender}",
                 crash::describe_signal(stack.snapshot.signal)
             );
-            return Failure::Signal(how, stack);
+            return EngineFailure::Signal(how, stack);
         }
 
         let Ok(Ok(status)) = timeout(TICK_INTERVAL, self.child.wait()).await else {
             return protocol_violation();
         };
         let Some(signal) = status.signal() else {
-            return Failure::Process(format!("its process ended with {status}"));
+            return EngineFailure::Process(format!("its process ended with {status}"));
         };
         let how = format!("its process ended by {}", crash::describe_signal(signal));
         if signal == SIGKILL {
-            Failure::Killed(how)
+            EngineFailure::Killed(how)
         } else {
-            Failure::Process(how)
+            EngineFailure::Process(how)
         }
     }
 }
 
-fn protocol_violation() -> Failure {
-    Failure::Process("its process sent an invalid message, and was killed".to_owned())
+fn protocol_violation() -> EngineFailure {
+    EngineFailure::Process("its process sent an invalid message, and was killed".to_owned())
 }
 
 /// Spawns an engine process, and returns the socket to it. The process exits when that socket is

@@ -9,7 +9,7 @@ use http::{Request, Response};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
 
-use crate::failure::Failure;
+use crate::failure::EngineFailure;
 use crate::log::{Log, LogEntry};
 use crate::secrets::SecretValues;
 use crate::servers::Servers;
@@ -29,7 +29,7 @@ pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>>
 pub struct NestedCaller(pub Caller);
 
 /// A new failure, with the last lines of the log before it.
-pub(crate) type UnreportedFailure = (Arc<Version>, Failure, Vec<LogEntry>);
+pub(crate) type UnreportedFailure = (Arc<Version>, EngineFailure, Vec<LogEntry>);
 
 /// State and services that outlive a single version of the app.
 pub(crate) struct HostServices {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::Version;
 use crate::call::{CallError, UnconfirmedFailure};
-use crate::failure::Failure;
+use crate::failure::EngineFailure;
 use ringfort_engine::wire::Cause;
 
 impl Version {
@@ -20,7 +20,7 @@ impl Version {
         } = unconfirmed;
         let why = failure.summary_line(&self.package);
 
-        if matches!(failure, Failure::Call(Cause::Threw, _)) {
+        if matches!(failure, EngineFailure::Call(Cause::Threw, _)) {
             self.record_failure(failure);
         } else {
             self.bar_sender(&call, &failure);

@@ -10,7 +10,7 @@ use crate::file_buckets::Verifier;
 use crate::format::{
     BackupHeader, BucketHeader, FORMAT, Line, Part, Position, Reader, SavedConfiguration,
 };
-use crate::progress::{Job, Step};
+use crate::progress::{Job, JobStep};
 use crate::{app, encryption, refusal_error};
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
@@ -176,7 +176,7 @@ impl Contents {
         job: &Job,
     ) -> Result<Self, NodeError> {
         job.begin_step(
-            Step::Checking,
+            JobStep::Checking,
             file.file.metadata().map_err(refusal_error)?.len(),
         );
         let mut contents = Self {

@@ -12,7 +12,7 @@ use ringfort_features::fleets::manage;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::change_log::sink;
-use ringfort_proto::control::members::Change;
+use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::sources::definition::Document;
 use ringfort_proto::sources::state::{Put, SourceCommand};
@@ -279,7 +279,7 @@ impl Backups {
             self.control
                 .submit(
                     caller,
-                    Command::Cluster(Change::SetLayoutCommit(access.layout_commit)),
+                    Command::Cluster(ClusterChange::SetLayoutCommit(access.layout_commit)),
                 )
                 .await?;
         }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 
 use super::{Restore, RestoreOptions, RestoreReport};
-use crate::progress::{Job, Step};
+use crate::progress::{Job, JobStep};
 use crate::{Backups, refusal_error};
 use ringfort_base::codec;
 use ringfort_base::id::NodeId;
@@ -200,7 +200,7 @@ impl Backups {
             return Err(Reason::NotFound.because(why).into());
         };
         let node = self.control.node_named(&holder.machine)?;
-        job.begin_step(Step::Receiving, file.bytes);
+        job.begin_step(JobStep::Receiving, file.bytes);
 
         let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
         let feed = async move {

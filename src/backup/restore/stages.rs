@@ -21,7 +21,7 @@ use ringfort_proto::app::archive::moved_archive_key;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Action;
-use ringfort_proto::queue::row::Row;
+use ringfort_proto::queue::row::QueueRow;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -282,7 +282,7 @@ fn store_value(
 /// cluster.
 fn release_running_job(value: &mut Action) {
     if let Action::Put { body, .. } = value
-        && let Some(mut row) = Row::decode(&body.0)
+        && let Some(mut row) = QueueRow::decode(&body.0)
         && row.release_after_restore()
         && let Some(released) = row.encode()
     {

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::client::{Client, NodeResponse};
 use crate::output::{self, Done, Failure};
-use crate::transfer::Progress;
+use crate::transfer::TransferProgress;
 use ringfort_base::checksum::Running;
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file::{self, Output};
@@ -34,7 +34,7 @@ struct Download<'d> {
     /// The SHA-256 of the version that this run receives.
     expected_sha256: Option<[u8; 32]>,
     restarts: u32,
-    progress: Progress,
+    progress: TransferProgress,
     last_progress: Instant,
 }
 
@@ -93,7 +93,7 @@ impl<'d> Download<'d> {
             written += chunk.len() as u64;
         })?;
 
-        let progress = Progress::new(None, "downloading", false);
+        let progress = TransferProgress::new(None, "downloading", false);
         Ok(Self {
             file,
             destination,

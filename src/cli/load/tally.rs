@@ -220,16 +220,16 @@ impl Tally {
     }
 
     /// Rates the run by its share of failed and missed requests.
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> LoadVerdict {
         let unsuccessful = self.failures() + self.missed;
         let due = self.sent + self.missed;
 
         if unsuccessful == 0 {
-            Verdict::Good
+            LoadVerdict::Good
         } else if unsuccessful * 1000 <= due * UNSUCCESSFUL_PER_MILLE_MAX {
-            Verdict::Degraded
+            LoadVerdict::Degraded
         } else {
-            Verdict::Failed
+            LoadVerdict::Failed
         }
     }
 
@@ -323,7 +323,7 @@ impl Tally {
 
 /// How a run went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum LoadVerdict {
     /// Every due request was answered.
     Good,
     /// Up to one in a thousand failed or was missed.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::client::Client;
 use crate::output;
-use crate::transfer::Progress;
+use crate::transfer::TransferProgress;
 use ringfort_api::backup::Backups;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Runs `work`, and meanwhile shows the node's job of this name in place of the transferred bytes.
 pub(super) async fn with_job_progress<T>(
     client: &Client,
-    job: Option<(String, Progress)>,
+    job: Option<(String, TransferProgress)>,
     work: impl Future<Output = T>,
 ) -> T {
     let Some((name, mut progress)) = job else {

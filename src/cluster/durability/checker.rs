@@ -13,9 +13,9 @@ use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{Attribution, Via};
-use ringfort_proto::cluster::durability::{Verdict, VoteGuard, refilled_journal_id};
+use ringfort_proto::cluster::durability::{JournalVerdict, VoteGuard, refilled_journal_id};
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::Change;
+use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::transport::Lane;
@@ -160,14 +160,14 @@ impl DurabilityChecker {
             .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
 
         match verdict {
-            None | Some(Verdict::Wait) => {}
-            Some(Verdict::Whole) => {
+            None | Some(JournalVerdict::Wait) => {}
+            Some(JournalVerdict::Whole) => {
                 self.durability.end_doubt(|known| &mut known.data).await?;
 
                 let mut doubts = self.durability.doubts.lock();
                 // A peer may have reported a gap in the meantime.
                 if doubts.data.as_ref().is_some_and(|doubt| {
-                    doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole
+                    doubt.verdict(&others, SteadyTime::now().as_millis()) != JournalVerdict::Whole
                 }) {
                     return Ok(());
                 }
@@ -176,7 +176,7 @@ impl DurabilityChecker {
                 self.durability.cluster.set_whole(true);
                 tracing::info!("the others know of nothing that this node has not");
             }
-            Some(Verdict::Misses(gap)) => {
+            Some(JournalVerdict::Misses(gap)) => {
                 let why = format!("the journal {}", gap.describe());
                 tracing::error!(
                     why,
@@ -215,7 +215,7 @@ impl DurabilityChecker {
 
         match verdict {
             None => self.newer_voters = None,
-            Some(Verdict::Wait) => {
+            Some(JournalVerdict::Wait) => {
                 if is_due(
                     &mut self.voters_requested_at,
                     DOUBT_TIMEOUT + PEER_REQUEST_TIMEOUT,
@@ -223,7 +223,7 @@ impl DurabilityChecker {
                     self.newer_voters = group.newer_voters(PEER_REQUEST_TIMEOUT).await;
                 }
             }
-            Some(Verdict::Whole) => {
+            Some(JournalVerdict::Whole) => {
                 self.durability
                     .end_doubt(|known| &mut known.control)
                     .await?;
@@ -231,7 +231,7 @@ impl DurabilityChecker {
                 let mut doubts = self.durability.doubts.lock();
                 // A peer may have reported a gap in the meantime.
                 if doubts.control.as_ref().is_some_and(|doubt| {
-                    doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole
+                    doubt.verdict(&others, SteadyTime::now().as_millis()) != JournalVerdict::Whole
                 }) {
                     return Ok(());
                 }
@@ -239,7 +239,7 @@ impl DurabilityChecker {
                 doubts.control = None;
                 group.set_vote_guard(VoteGuard::Kept);
             }
-            Some(Verdict::Misses(gap)) => {
+            Some(JournalVerdict::Misses(gap)) => {
                 let why = gap.describe();
                 tracing::error!(
                     why,
@@ -385,7 +385,7 @@ impl DurabilityChecker {
     }
 
     async fn report_loss(&self) {
-        let command = Command::Cluster(Change::Lost {
+        let command = Command::Cluster(ClusterChange::Lost {
             node: self.durability.cluster.who.node,
         });
         if let Err(error) = self.durability.control.group.propose(command).await {

@@ -12,7 +12,7 @@ use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::cluster::handoff::{Effect, LocalCopy, PAGE_TIMEOUT_MS, Pull};
+use ringfort_proto::cluster::handoff::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::{Sealed, WireKey};
@@ -245,14 +245,14 @@ impl Transfer {
     async fn perform(
         &self,
         pull: &mut Pull<IndexKey>,
-        effect: Effect<IndexKey>,
+        effect: PullEffect<IndexKey>,
         cancel: &watch::Receiver<()>,
     ) {
         let partition = self.partition;
         let now_ms = || SteadyTime::now().as_millis();
 
         match effect {
-            Effect::RequestObjects {
+            PullEffect::RequestObjects {
                 from,
                 request_id,
                 after,
@@ -279,7 +279,7 @@ impl Transfer {
                     pull.stored(request_id, now_ms());
                 }
             }
-            Effect::RequestDigests {
+            PullEffect::RequestDigests {
                 from,
                 request_id,
                 after,
@@ -300,7 +300,7 @@ impl Transfer {
                     Err(_) => pull.refused(request_id, now_ms()),
                 }
             }
-            Effect::RequestDiffering {
+            PullEffect::RequestDiffering {
                 from,
                 request_id,
                 keys,
@@ -311,7 +311,7 @@ impl Transfer {
                 }
                 None => pull.refused(request_id, now_ms()),
             },
-            Effect::Merged { .. } => {}
+            PullEffect::Merged { .. } => {}
         }
     }
 

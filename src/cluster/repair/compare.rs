@@ -13,7 +13,7 @@ use crate::repair::{Repair, count, record_comparison};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
-use ringfort_proto::cluster::exchange::{Compare, Effect, Mode, Pair, RESPONSE_TIMEOUT_MS};
+use ringfort_proto::cluster::exchange::{Compare, ExchangeEffect, Mode, Pair, RESPONSE_TIMEOUT_MS};
 use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::wire::WireKey;
@@ -77,15 +77,15 @@ impl Comparison {
         );
     }
 
-    async fn perform(&self, core: &mut Compare<IndexKey>, effect: Effect<IndexKey>) {
+    async fn perform(&self, core: &mut Compare<IndexKey>, effect: ExchangeEffect<IndexKey>) {
         let now_ms = || SteadyTime::now().as_millis();
 
         match effect {
-            Effect::RequestLeaves { request_id } => match self.differing_leaves().await {
+            ExchangeEffect::RequestLeaves { request_id } => match self.differing_leaves().await {
                 Some(leaves) => core.leaves(request_id, leaves, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::RequestDigests {
+            ExchangeEffect::RequestDigests {
                 request_id,
                 scope,
                 after,
@@ -95,15 +95,15 @@ impl Comparison {
                 }
                 None => core.refused(request_id),
             },
-            Effect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
+            ExchangeEffect::Recheck { request_id, keys } => match self.recheck_keys(&keys).await {
                 Some(pairs) => core.rechecked(request_id, &pairs, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
+            ExchangeEffect::Fetch { request_id, keys } => match self.pull_keys(&keys).await {
                 Some(changed) => core.brought(request_id, changed, now_ms()),
                 None => core.refused(request_id),
             },
-            Effect::Send { request_id, keys } => match self.send(&keys).await {
+            ExchangeEffect::Send { request_id, keys } => match self.send(&keys).await {
                 Some(sent) => core.sent(request_id, sent, now_ms()),
                 None => core.refused(request_id),
             },

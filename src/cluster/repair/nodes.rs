@@ -14,7 +14,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::agree;
-use ringfort_observe::agree::{Comparison, NodeClaim, Part, Verdict};
+use ringfort_observe::agree::{AgreementVerdict, Comparison, NodeClaim, Part};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::exchange::heals::Backlog;
 use ringfort_proto::cluster::exchange::ledger::UNCOMPARED_AFTER_MS;
@@ -29,7 +29,7 @@ use ringfort_runtime::control::view::View;
 pub struct NodeConvergence {
     pub id: NodeId,
     pub name: String,
-    pub verdict: Verdict,
+    pub verdict: AgreementVerdict,
     /// The parts in which the node differs from most comparable nodes, or, for data, from another
     /// owner.
     pub differs_in: Vec<Part>,

@@ -16,7 +16,7 @@ use ringfort_kv::mint::memory;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
-use ringfort_proto::cluster::purge::{Effect, Purge};
+use ringfort_proto::cluster::purge::{Purge, PurgeEffect};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::kv::wire::WireKey;
@@ -197,7 +197,7 @@ impl Repair {
 
         while !core.has_ended() {
             match core.poll_effect() {
-                Some(Effect::RequestAgreement {
+                Some(PurgeEffect::RequestAgreement {
                     to,
                     floor,
                     tombstones,
@@ -209,14 +209,14 @@ impl Repair {
                     };
                     responses.push(self.send_purge_request(view, partition, to, request));
                 }
-                Some(Effect::Raise { floor }) => {
+                Some(PurgeEffect::Raise { floor }) => {
                     if self.raise_floor(partition, floor, highest).await {
                         core.raised(SteadyTime::now().as_millis());
                     } else {
                         core.refused();
                     }
                 }
-                Some(Effect::Remove { tombstones }) => match self
+                Some(PurgeEffect::Remove { tombstones }) => match self
                     .remove_tombstones(&tombstones)
                     .await
                 {
@@ -226,7 +226,7 @@ impl Repair {
                         ringfort_runtime::worker::record_error(&error);
                     }
                 },
-                Some(Effect::RequestRemoval {
+                Some(PurgeEffect::RequestRemoval {
                     to,
                     floor,
                     tombstones,

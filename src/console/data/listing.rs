@@ -4,7 +4,7 @@
 use crate::data::condition::Condition;
 use crate::data::find::{self, Column, Filter, Method};
 use crate::data::survey::{Budget, KeyScope, Survey};
-use crate::data::table::{self, Entry, Table};
+use crate::data::table::{self, Table, TableEntry};
 use crate::{data, show};
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_http::problem::Problem;
@@ -138,7 +138,7 @@ impl ListOptions<'_> {
         })
     }
 
-    fn table(&self, mut entries: Vec<Entry>, searched_column: Option<&Column>) -> Table {
+    fn table(&self, mut entries: Vec<TableEntry>, searched_column: Option<&Column>) -> Table {
         let state = self.node.control.state();
         let indexes = state
             .buckets
@@ -333,16 +333,16 @@ impl ListOptions<'_> {
     }
 }
 
-pub fn entries(found: &Found) -> Vec<Entry> {
+pub fn entries(found: &Found) -> Vec<TableEntry> {
     found
         .rows
         .iter()
-        .map(|(listed, object)| Entry::of(listed.clone(), object.as_deref()))
+        .map(|(listed, object)| TableEntry::of(listed.clone(), object.as_deref()))
         .collect()
 }
 
 /// The column in which the first hit has the text.
-fn column_with(text: &str, found: &Found, entries: &[Entry]) -> Option<Column> {
+fn column_with(text: &str, found: &Found, entries: &[TableEntry]) -> Option<Column> {
     if text.is_empty() {
         return None;
     }

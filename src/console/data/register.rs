@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 use crate::data::preview;
 use crate::data::preview::{Preview, PreviewMode};
 use crate::data::survey::CONCURRENCY_MAX;
-use crate::data::table::{Entry, Table};
+use crate::data::table::{Table, TableEntry};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -166,7 +166,7 @@ pub async fn ids(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 
 /// Reads an id's state for the table. An error becomes a remark, so that it does not hide the
 /// holders of all ids.
-async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
+async fn state_of(node: &Node, bucket: &str, view: IdView) -> TableEntry {
     let key = bytes_of(view.id.as_deref(), view.id_b64.as_deref());
     let listed = Listed {
         key: key.clone(),
@@ -175,17 +175,17 @@ async fn state_of(node: &Node, bucket: &str, view: IdView) -> Entry {
     };
 
     match view.size {
-        None => return Entry::of(listed, None),
+        None => return TableEntry::of(listed, None),
         Some(size) if size > LISTED_STATE_BYTES_MAX => {
-            return Entry::unread(listed, "too large for this list");
+            return TableEntry::unread(listed, "too large for this list");
         }
         Some(_) => {}
     }
 
     match async { node.registers.lookup(bucket, &Key::new(key)?).await }.await {
-        Ok((_, Some(state))) => Entry::of_body(listed, &state.content_type, &state.body.0),
-        Ok((_, None)) => Entry::of(listed, None),
-        Err(_) => Entry::unread(listed, "cannot be read now"),
+        Ok((_, Some(state))) => TableEntry::of_body(listed, &state.content_type, &state.body.0),
+        Ok((_, None)) => TableEntry::of(listed, None),
+        Err(_) => TableEntry::unread(listed, "cannot be read now"),
     }
 }
 

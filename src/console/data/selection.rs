@@ -13,7 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::data::edit;
 use crate::data::flow::Flow;
 use crate::data::survey::CONCURRENCY_MAX;
-use crate::data::table::{Entry, Table};
+use crate::data::table::{Table, TableEntry};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -125,7 +125,7 @@ impl SelectionPage {
             );
             Ok::<_, NodeError>(
                 value
-                    .and_then(|value| Entry::of_value(&key, &value))
+                    .and_then(|value| TableEntry::of_value(&key, &value))
                     .map(|entry| (entry, seen)),
             )
         };

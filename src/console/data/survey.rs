@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::find::Filter;
-use crate::data::table::Entry;
+use crate::data::table::TableEntry;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX, PAGE_ROWS_MAX};
 use ringfort_base::time::SteadyTime;
 use ringfort_kv::list::{Listed, PAGE_VALUE_BYTES, Page, Range};
@@ -132,7 +132,7 @@ impl Survey {
         node: &Node,
         bucket: &str,
         limit: usize,
-    ) -> Result<Vec<Entry>, NodeError> {
+    ) -> Result<Vec<TableEntry>, NodeError> {
         let mut bytes = 0;
         let mut to_read = self.newest.clone();
         to_read.truncate(limit);
@@ -143,8 +143,8 @@ impl Survey {
         });
 
         let read = |listed: Listed| async move {
-            let entry = Entry::read(node, bucket, listed.key.clone()).await?;
-            Ok::<_, NodeError>(entry.unwrap_or_else(|| Entry::of(listed, None)))
+            let entry = TableEntry::read(node, bucket, listed.key.clone()).await?;
+            Ok::<_, NodeError>(entry.unwrap_or_else(|| TableEntry::of(listed, None)))
         };
         stream::iter(to_read)
             .map(read)

@@ -42,7 +42,7 @@ pub struct Cell {
 }
 
 /// What a table needs of one key.
-pub struct Entry {
+pub struct TableEntry {
     pub listed: Listed,
     siblings: usize,
     /// The cells by path, in their written order. A value that is no JSON object has the empty
@@ -114,7 +114,7 @@ impl Cell {
     }
 }
 
-impl Entry {
+impl TableEntry {
     /// Returns the entry of a key. Of several siblings, it shows the latest.
     pub fn of(listed: Listed, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
@@ -243,7 +243,7 @@ impl Entry {
 
 /// Returns the columns of these entries in the order in which they appear, and whether some are
 /// left out. `searched_column` is never left out.
-pub fn columns(entries: &[Entry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
+pub fn columns(entries: &[TableEntry], searched_column: Option<&Column>) -> (Vec<Column>, bool) {
     let mut seen = BTreeMap::<&[String], (usize, usize)>::new();
     for (position, (path, _)) in entries.iter().flat_map(|entry| &entry.fields).enumerate() {
         seen.entry(path).or_insert((position, 0)).1 += 1;
@@ -272,7 +272,7 @@ impl Table {
     /// The first entries, as many as fit into `bytes_max` of HTML, and at least one.
     pub fn of(
         bucket: &str,
-        entries: &[Entry],
+        entries: &[TableEntry],
         searched_column: Option<&Column>,
         bytes_max: usize,
     ) -> Self {
@@ -304,7 +304,7 @@ impl Table {
 }
 
 impl Heading {
-    fn of(column: Column, entries: &[Entry]) -> Self {
+    fn of(column: Column, entries: &[TableEntry]) -> Self {
         let cells = || entries.iter().filter_map(|entry| entry.cell(&column.path));
         let has_numbers = cells().any(|cell| cell.is_number)
             && cells().all(|cell| cell.is_number || cell.is_remark || cell.text.is_empty());
@@ -328,7 +328,7 @@ impl Heading {
 }
 
 impl KeyRow {
-    fn of(bucket: &str, entry: &Entry, headings: &[Heading]) -> Self {
+    fn of(bucket: &str, entry: &TableEntry, headings: &[Heading]) -> Self {
         let listed = entry.listed.clone();
         Self {
             url: data::key_url(bucket, "key", &listed.key),

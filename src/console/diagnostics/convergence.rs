@@ -17,7 +17,7 @@ use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_cluster::repair::scrub::ScrubProgress;
 use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
 use ringfort_node::Node;
-use ringfort_observe::agree::{Part, Verdict};
+use ringfort_observe::agree::{AgreementVerdict, Part};
 
 #[cfg(test)]
 mod tests;
@@ -67,15 +67,17 @@ pub fn light(row: &NodeConvergence) -> Light {
         .iter()
         .any(|part| matches!(part, Part::Control | Part::Layout));
     match row.verdict {
-        Verdict::Same if row.scrub_failed => Light::new(Tone::Warn, "warn", "damage found"),
-        Verdict::Same if row.uncompared_s.is_some() => {
+        AgreementVerdict::Same if row.scrub_failed => {
+            Light::new(Tone::Warn, "warn", "damage found")
+        }
+        AgreementVerdict::Same if row.uncompared_s.is_some() => {
             Light::new(Tone::Warn, "clock", "not compared")
         }
-        Verdict::Same => Light::new(Tone::Ok, "ok", "equal"),
-        Verdict::Behind => Light::new(Tone::Warn, "clock", "behind"),
-        Verdict::Differs if is_split => Light::new(Tone::Bad, "bad", "differs"),
-        Verdict::Differs => Light::new(Tone::Warn, "warn", "differs"),
-        Verdict::Silent => Light::new(Tone::Bad, "bad", "no answer"),
+        AgreementVerdict::Same => Light::new(Tone::Ok, "ok", "equal"),
+        AgreementVerdict::Behind => Light::new(Tone::Warn, "clock", "behind"),
+        AgreementVerdict::Differs if is_split => Light::new(Tone::Bad, "bad", "differs"),
+        AgreementVerdict::Differs => Light::new(Tone::Warn, "warn", "differs"),
+        AgreementVerdict::Silent => Light::new(Tone::Bad, "bad", "no answer"),
     }
 }
 
@@ -88,16 +90,16 @@ pub fn why(row: &NodeConvergence) -> String {
         Part::Data => "data",
     };
     match row.verdict {
-        Verdict::Same if row.scrub_failed => "see its alarms".to_owned(),
-        Verdict::Same => row
+        AgreementVerdict::Same if row.scrub_failed => "see its alarms".to_owned(),
+        AgreementVerdict::Same => row
             .uncompared_s
             .map(|since_s| format!("for {}", units::duration(since_s)))
             .unwrap_or_default(),
-        Verdict::Behind => format!(
+        AgreementVerdict::Behind => format!(
             "by {} of settings",
             show::plural(row.behind, "change", "changes")
         ),
-        Verdict::Differs => format!(
+        AgreementVerdict::Differs => format!(
             "in {}",
             row.differs_in
                 .iter()
@@ -105,7 +107,7 @@ pub fn why(row: &NodeConvergence) -> String {
                 .collect::<Vec<_>>()
                 .join("; ")
         ),
-        Verdict::Silent => match row.said_s {
+        AgreementVerdict::Silent => match row.said_s {
             Some(age_s) => format!("last heard {} ago", units::duration(age_s)),
             None => "no report yet".to_owned(),
         },
@@ -164,7 +166,7 @@ fn view(node: &Node) -> ConvergenceView {
     let owned_partitions = partitions.len();
     let mut rows = nodes;
     if node_count > MEMBERS_ROWS_MAX {
-        sort::by_key(&mut rows, |row| row.verdict == Verdict::Same);
+        sort::by_key(&mut rows, |row| row.verdict == AgreementVerdict::Same);
         rows.truncate(MEMBERS_ROWS_MAX);
     }
     let more_partitions = unsettled.len().saturating_sub(CONVERGENCE_ROWS_MAX);
@@ -239,7 +241,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Silent) {
+    if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Silent) {
         let does = conjugate(
             &names,
             "does not answer: its copies are",
@@ -269,7 +271,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         return ("warn", sentence);
     }
 
-    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Behind) {
+    if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Behind) {
         let furthest = nodes.iter().map(|row| row.behind).max().unwrap_or(0);
         let misses = conjugate(&names, "does not have", "do not have");
         return (
@@ -281,7 +283,7 @@ fn sentence(nodes: &[NodeConvergence]) -> (&'static str, String) {
         );
     }
 
-    if let Some(names) = names_matching(&|row| row.verdict == Verdict::Differs) {
+    if let Some(names) = names_matching(&|row| row.verdict == AgreementVerdict::Differs) {
         let sees = conjugate(&names, "does", "do");
         return (
             "warn",

@@ -10,7 +10,7 @@ use crate::data::listing;
 use crate::data::preview::{self, Preview, PreviewMode};
 use crate::data::queue::QueuePage;
 use crate::data::survey::{Budget, KeyScope, Survey};
-use crate::data::table::{Entry, Table};
+use crate::data::table::{Table, TableEntry};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_apps::devices::DeviceRow;
@@ -169,7 +169,8 @@ async fn content(node: &Node, part: &PatternView, part_count: usize) -> Result<C
 async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
     let PatternView { bucket, prefix, .. } = part;
     let (entries, survey) = if part.is_one_key {
-        let entries = Vec::from_iter(Entry::read(node, bucket, prefix.clone().into_bytes()).await?);
+        let entries =
+            Vec::from_iter(TableEntry::read(node, bucket, prefix.clone().into_bytes()).await?);
         let survey = Survey {
             count: entries.len() as u64,
             is_complete: true,

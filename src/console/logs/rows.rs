@@ -11,7 +11,7 @@ use ringfort_base::limits::LOG_ROWS_MAX;
 use ringfort_base::time;
 use ringfort_diagnostics::log_search::LineView;
 use ringfort_observe::crash::CrashId;
-use ringfort_observe::logline::Record;
+use ringfort_observe::logline::LogRecord;
 use ringfort_proto::diagnostics::search::Key;
 
 use super::{AUDIT_TARGET, LogRow, row};
@@ -130,7 +130,7 @@ impl Group {
 }
 
 /// The id and the reason of the crash report that a line announces.
-fn crash_report(record: &Record) -> Option<(CrashId, &str)> {
+fn crash_report(record: &LogRecord) -> Option<(CrashId, &str)> {
     Some((
         CrashId::parse(record.fields.get("id")?)?,
         record.fields.get("reason")?,
@@ -144,7 +144,7 @@ fn machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String
     (*node, name.clone())
 }
 
-fn is_repeat(older: &Record, newer: &Record) -> bool {
+fn is_repeat(older: &LogRecord, newer: &LogRecord) -> bool {
     if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS
         || older.message != newer.message
     {

@@ -10,14 +10,14 @@ use ringfort_http::query::bad_parameter;
 use ringfort_node::Node;
 use ringfort_proto::cluster::ring::layout::Candidate;
 use ringfort_proto::cluster::ring::survives::Survives;
-use ringfort_proto::cluster::ring::what_if::{Change, Outcome};
+use ringfort_proto::cluster::ring::what_if::{ChangeOutcome, RingChange};
 
 /// The query parameters that describe a scenario.
 pub const PARAMETERS: [&str; 4] = ["if", "machine", "zone", "share"];
 
 /// The fields of the panel's form, and the result of the simulation.
 pub struct WhatIf {
-    pub change: Change,
+    pub change: RingChange,
     pub machine: NodeId,
     pub zone: String,
     pub share: u32,
@@ -25,7 +25,7 @@ pub struct WhatIf {
     pub machines: Vec<(NodeId, String, Candidate)>,
     /// Whether the URL describes a scenario.
     pub is_requested: bool,
-    pub outcome: Option<Outcome>,
+    pub outcome: Option<ChangeOutcome>,
 }
 
 impl WhatIf {
@@ -49,12 +49,12 @@ impl WhatIf {
         let first = machines.first().map_or(NodeId(1), |(node, ..)| *node);
         let machine = query.number("machine")?.map_or(first, NodeId);
         let change = match change_kind {
-            "added" => Change::Join(Candidate {
+            "added" => RingChange::Join(Candidate {
                 zone: zone.clone(),
                 weight: share,
             }),
-            "lost" => Change::Lose(machine),
-            "share" => Change::Weigh(machine, share),
+            "lost" => RingChange::Lose(machine),
+            "share" => RingChange::Weigh(machine, share),
             _ => return Err(bad_parameter("if", "not one of: added, lost, share")),
         };
 

@@ -7,7 +7,7 @@ use crate::form::Form;
 use askama::Template;
 use axum::extract::State;
 use axum::http::Uri;
-use ringfort_backup::coverage::{CoverageView, Verdict};
+use ringfort_backup::coverage::{CoverageState, CoverageView};
 use ringfort_backup::view::MachineBackups;
 
 use super::shared::{SaveResult, SettingsForms};
@@ -90,9 +90,9 @@ impl BackupsPage {
 
     fn coverage_kind(&self) -> &'static str {
         match self.coverage.state {
-            Verdict::Recent => "ok",
-            Verdict::Off | Verdict::Missing => "warn",
-            Verdict::Empty | Verdict::Pending => "info",
+            CoverageState::Recent => "ok",
+            CoverageState::Off | CoverageState::Missing => "warn",
+            CoverageState::Empty | CoverageState::Pending => "info",
         }
     }
 

@@ -15,7 +15,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::trust::Step;
+use ringfort_proto::control::trust::TrustStep;
 use ringfort_runtime::certificate::{CertificateOrigin, CertificateView};
 
 pub const PATH: &str = "/settings/certificates";
@@ -38,7 +38,7 @@ struct CertificatesPage {
     page: Page,
     authority: AuthorityStatus,
     /// The last step of a replacement of the authority.
-    step: Option<Step>,
+    step: Option<TrustStep>,
     certificate: Option<CertificateDetails>,
     done: &'static str,
 }
@@ -61,7 +61,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let authority = node.trust.status();
     page::render(&CertificatesPage {
         page: Page::live(&node, &visit, Section::Settings, "Certificates"),
-        step: authority.step.as_deref().and_then(Step::parse),
+        step: authority.step.as_deref().and_then(TrustStep::parse),
         authority,
         certificate: node.configuration.now().certificate.clone().map(details),
         done: page::done(&uri, &DONE)?,
@@ -97,9 +97,9 @@ pub async fn remove(State(node): State<Node>, visit: Visit) -> Answer {
 }
 
 pub async fn replace(State(node): State<Node>, visit: Visit, form: Form) -> Answer {
-    let step = Step::parse(form.text("step"))
+    let step = TrustStep::parse(form.text("step"))
         .ok_or_else(|| form::invalid("step", "there is no such step"))?;
-    if step == Step::Switch && form.given("ready").is_none() {
+    if step == TrustStep::Switch && form.given("ready").is_none() {
         return Err(
             form::invalid("ready", "confirm that the devices have both certificates").into(),
         );

@@ -18,7 +18,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::Change;
+use ringfort_proto::control::members::ClusterChange;
 use ringfort_proto::control::trust::TrustCommand;
 
 /// The largest snapshot that a node accepts from a leader. It is sixteen times the size that the
@@ -71,17 +71,17 @@ fn is_report_for_another_node(command: &Command, from: NodeId) -> bool {
     }
 
     if let Command::Cluster(
-        Change::Report { node, .. }
-        | Change::Lost { node }
-        | Change::Announce { node, .. }
-        | Change::Alter { node, .. },
+        ClusterChange::Report { node, .. }
+        | ClusterChange::Lost { node }
+        | ClusterChange::Announce { node, .. }
+        | ClusterChange::Alter { node, .. },
     )
     | Command::Trust(TrustCommand::Pin { node, .. } | TrustCommand::Done { node, .. }) = command
     {
         return *node != from;
     }
 
-    if let Command::Cluster(Change::Report { node, .. }) = command.innermost() {
+    if let Command::Cluster(ClusterChange::Report { node, .. }) = command.innermost() {
         return *node != from;
     }
 

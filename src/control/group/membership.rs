@@ -12,7 +12,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_proto::control::State;
 use ringfort_proto::control::voters;
-use ringfort_proto::control::voters::{Candidate, Change, MajorityAtRisk, Present};
+use ringfort_proto::control::voters::{Candidate, MajorityAtRisk, Present, VoterChange};
 
 /// How long to wait for one membership change before planning again.
 const CONTROL_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub enum ReconcileError {
     #[error("this node no longer leads")]
     NotLeader,
     #[error("{change:?} was not committed within {} s", CONTROL_CHANGE_TIMEOUT.as_secs())]
-    Timeout { change: Change },
+    Timeout { change: VoterChange },
     #[error(transparent)]
     Raft(Box<RaftError<u64, ClientWriteError<u64, EmptyNode>>>),
 }
@@ -41,7 +41,7 @@ impl Group {
         &self,
         members: &BTreeMap<NodeId, Candidate>,
         live: &BTreeSet<NodeId>,
-    ) -> Result<Option<Change>, ReconcileError> {
+    ) -> Result<Option<VoterChange>, ReconcileError> {
         let down_ms = self.0.track_downtime(members, live);
         if self.0.leader_ballot().is_none() {
             return Ok(None);
@@ -132,20 +132,22 @@ impl Inner {
         }
     }
 
-    async fn apply_change(&self, change: &Change) -> Result<(), ReconcileError> {
+    async fn apply_change(&self, change: &VoterChange) -> Result<(), ReconcileError> {
         if !self.begin_branch().await {
             return Err(ReconcileError::NotLeader);
         }
 
         let result = match change {
-            Change::AddLearner(node) => self.raft.add_learner(node.0, EmptyNode {}, false).await,
-            Change::SetVoters(nodes) => {
+            VoterChange::AddLearner(node) => {
+                self.raft.add_learner(node.0, EmptyNode {}, false).await
+            }
+            VoterChange::SetVoters(nodes) => {
                 let voters = nodes.iter().map(|node| node.0).collect();
                 self.raft
                     .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
                     .await
             }
-            Change::Remove(node) => {
+            VoterChange::Remove(node) => {
                 self.raft
                     .change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([node.0])), true)
                     .await

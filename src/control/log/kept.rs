@@ -6,7 +6,7 @@ use std::ops::RangeBounds;
 
 use openraft::{Entry, EntryPayload};
 
-use crate::log::record::{Base, Record};
+use crate::log::record::{Base, RaftRecord};
 use crate::types::{Ballot, EntryId, Members, Types, index_after};
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, Lineage};
@@ -71,7 +71,7 @@ impl LogCache {
             .next_group_start
             .map_or(JournalGroup::First, JournalGroup::At);
         for bytes in records {
-            let record = Record::unseal(bytes).map_err(|error| corrupt(error.to_string()))?;
+            let record = RaftRecord::unseal(bytes).map_err(|error| corrupt(error.to_string()))?;
             self.replay_record(record, bytes.len(), group)?;
         }
 
@@ -81,12 +81,12 @@ impl LogCache {
 
     fn replay_record(
         &mut self,
-        record: Record,
+        record: RaftRecord,
         bytes: usize,
         group: JournalGroup,
     ) -> Result<(), JournalError> {
         match record {
-            Record::Line(log_entry) => {
+            RaftRecord::Line(log_entry) => {
                 let index = log_entry.id.index;
                 if self.last().is_some_and(|last| last.index + 1 != index)
                     && !self.bridge_gap(index)
@@ -101,9 +101,9 @@ impl LogCache {
                     .ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
                 self.append_one(entry, bytes, group);
             }
-            Record::Ballot(ballot) => self.ballot = Some(ballot),
-            Record::Truncate { since } => self.truncate(since),
-            Record::Base(Base {
+            RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
+            RaftRecord::Truncate { since } => self.truncate(since),
+            RaftRecord::Base(Base {
                 purged,
                 ballot,
                 committed,
@@ -112,7 +112,7 @@ impl LogCache {
                 self.ballot = ballot;
                 self.committed = committed;
             }
-            Record::Committed(id) => self.committed = Some(id),
+            RaftRecord::Committed(id) => self.committed = Some(id),
         }
         Ok(())
     }

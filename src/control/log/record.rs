@@ -14,7 +14,7 @@ pub const CONTEXT: &[u8] = b"control record";
 /// One change to the Raft log. Variants are encoded by position, so append new ones and never
 /// reorder them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Record {
+pub enum RaftRecord {
     /// An appended entry.
     Line(LogEntry),
     /// This node's new vote.
@@ -38,7 +38,7 @@ pub struct Base {
     pub committed: Option<EntryId>,
 }
 
-impl Record {
+impl RaftRecord {
     pub fn seal(&self) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, self)
     }

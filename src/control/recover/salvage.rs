@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::log::record::Record;
+use crate::log::record::RaftRecord;
 use crate::recover::{
     Evidence, FindEvidence, corrupt_directory, examine, finish_interrupted_replace, is_outdated,
     new_group, replace,
@@ -142,13 +142,13 @@ impl DamagedDirectory {
             }
 
             for bytes in records {
-                let Ok(record) = Record::unseal(bytes) else {
+                let Ok(record) = RaftRecord::unseal(bytes) else {
                     gap_count += 1;
                     continue;
                 };
 
                 // A base record counts as a gap, because a received snapshot replaces entries too.
-                if matches!(record, Record::Base(_)) {
+                if matches!(record, RaftRecord::Base(_)) {
                     gap_count += 1;
                 }
                 damaged.replay(record, gap_count);
@@ -157,9 +157,9 @@ impl DamagedDirectory {
         Ok(damaged)
     }
 
-    fn replay(&mut self, record: Record, gap_count: u64) {
+    fn replay(&mut self, record: RaftRecord, gap_count: u64) {
         match record {
-            Record::Line(entry) => {
+            RaftRecord::Line(entry) => {
                 self.entries.split_off(&entry.id.index);
                 self.entries.insert(
                     entry.id.index,
@@ -170,13 +170,13 @@ impl DamagedDirectory {
                     },
                 );
             }
-            Record::Truncate { since } => drop(self.entries.split_off(&since)),
-            Record::Ballot(ballot) => self.ballot = Some(ballot),
-            Record::Base(base) => {
+            RaftRecord::Truncate { since } => drop(self.entries.split_off(&since)),
+            RaftRecord::Ballot(ballot) => self.ballot = Some(ballot),
+            RaftRecord::Base(base) => {
                 self.ballot = base.ballot;
                 self.committed = self.committed.max(Some(base.purged));
             }
-            Record::Committed(id) => {
+            RaftRecord::Committed(id) => {
                 self.committed = self.committed.max(Some(id));
 
                 // An entry before a gap may have been replaced in that gap. It is certainly

@@ -295,7 +295,7 @@ mod tests {
     use ringfort_base::id::NodeId;
     use ringfort_base::time;
     use ringfort_observe::figures::{Figure, FigureSample};
-    use ringfort_observe::logline::Record;
+    use ringfort_observe::logline::LogRecord;
     use ringfort_proto::diagnostics::stamp::Stamp;
     use ringfort_runtime::telemetry::{Counts, LATENCY_BUCKETS};
 
@@ -360,9 +360,9 @@ mod tests {
         drop(append_sample(Some(log), dir.path().join("figures"), NodeId(2), sample(2)).unwrap());
         drop(append_sample(None, dir.path().join("figures"), NodeId(2), sample(3)).unwrap());
         let lines = logs::reader(dir.path().join("figures")).tail(10).unwrap();
-        let records: Vec<Record> = lines
+        let records: Vec<LogRecord> = lines
             .iter()
-            .map(|line| Record::parse(&line.bytes).unwrap())
+            .map(|line| LogRecord::parse(&line.bytes).unwrap())
             .collect();
         assert_eq!(
             records.iter().map(|record| record.n).collect::<Vec<_>>(),

@@ -26,7 +26,7 @@ use ringfort_store::data_dir;
 /// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant
 /// to explain.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The steps that could not be written to the audit log, as a JSON list of [`Step`].
+/// The steps that could not be written to the audit log, as a JSON list of [`BundleStep`].
 const UNAUDITED_FILE: &str = "bundles/unaudited.json";
 /// The most steps that are stored in [`UNAUDITED_FILE`] or shown: more than a year of support
 /// cases.
@@ -34,7 +34,8 @@ const STEPS_MAX: usize = 100;
 
 /// One entry in the history of bundles: a user made, downloaded or sent a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Step {
+#[schemars(rename = "Step")]
+pub struct BundleStep {
     #[schemars(transform = schema::time)]
     pub at: String,
     /// Who took the step.
@@ -50,7 +51,7 @@ pub struct Step {
 
 impl Bundles {
     /// Who made, downloaded or sent bundles, newest first.
-    pub async fn history(&self) -> Vec<Step> {
+    pub async fn history(&self) -> Vec<BundleStep> {
         let path = self.disk.dir().join(UNAUDITED_FILE);
         let doing = "reading who got bundles";
         let reading = worker::block_io(doing, move || read(&path));
@@ -66,7 +67,7 @@ impl Bundles {
             .audit
             .entries()
             .filter(|entry| actions.contains(&entry.record.action));
-        steps.extend(audited.map(|entry| Step {
+        steps.extend(audited.map(|entry| BundleStep {
             at: time::rfc3339(entry.by.at_ms),
             by: entry.by.name.clone(),
             from: entry.by.from,
@@ -130,7 +131,7 @@ impl Bundles {
 
     /// Removes `audited` from the local file, and returns the oldest remaining step. Returns `None`
     /// if there is none, or if the disk fails.
-    async fn oldest_unaudited(self: &Arc<Self>, audited: Option<Step>) -> Option<Step> {
+    async fn oldest_unaudited(self: &Arc<Self>, audited: Option<BundleStep>) -> Option<BundleStep> {
         let this = self.clone();
         let doing = "reading who got bundles";
         let reading = worker::block(doing, move || {
@@ -167,7 +168,7 @@ impl Bundles {
         }
 
         tracing::warn!(by = %caller.name, what, "cannot write to the audit log");
-        let step = Step {
+        let step = BundleStep {
             at: WallTime::now().rfc3339(),
             by: caller.name.to_string(),
             from: caller.from,
@@ -188,14 +189,15 @@ impl Bundles {
 
 /// The last steps, newest first. Reads of single files fill at most half of the list, so they
 /// cannot hide a download.
-fn newest(steps: Vec<Step>) -> Vec<Step> {
+fn newest(steps: Vec<BundleStep>) -> Vec<BundleStep> {
     let mut read_quota = 0..STEPS_MAX / 2;
-    let action = |step: &Step| {
+    let action = |step: &BundleStep| {
         step.action
             .unwrap_or_else(|| migrate::record(&step.what).action)
     };
-    let is_within_quota =
-        |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();
+    let is_within_quota = |step: &BundleStep| {
+        action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some()
+    };
     steps
         .into_iter()
         .rev()
@@ -204,7 +206,7 @@ fn newest(steps: Vec<Step>) -> Vec<Step> {
         .collect()
 }
 
-fn read(path: &Path) -> io::Result<Vec<Step>> {
+fn read(path: &Path) -> io::Result<Vec<BundleStep>> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         bytes => serde_json::from_slice(&bytes?)
@@ -212,7 +214,7 @@ fn read(path: &Path) -> io::Result<Vec<Step>> {
     }
 }
 
-fn append(path: &Path, step: Step) -> io::Result<()> {
+fn append(path: &Path, step: BundleStep) -> io::Result<()> {
     let mut steps = match read(path) {
         // A damaged file must not block new steps, and a person may still be able to read it.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -223,11 +225,11 @@ fn append(path: &Path, step: Step) -> io::Result<()> {
     };
 
     steps.push(step);
-    let steps: Vec<Step> = newest(steps).into_iter().rev().collect();
+    let steps: Vec<BundleStep> = newest(steps).into_iter().rev().collect();
     write(path, &steps)
 }
 
-fn write(path: &Path, steps: &[Step]) -> io::Result<()> {
+fn write(path: &Path, steps: &[BundleStep]) -> io::Result<()> {
     data_dir::write_whole(path, &serde_json::to_vec(steps)?)
 }
 
@@ -235,7 +237,7 @@ fn write(path: &Path, steps: &[Step]) -> io::Result<()> {
 mod tests {
     use std::fs;
 
-    use super::{Step, append, read};
+    use super::{BundleStep, append, read};
 
     #[test]
     fn a_new_step_does_not_overwrite_a_damaged_list() {
@@ -244,7 +246,7 @@ mod tests {
         fs::write(&path, "[{\"at\":").unwrap();
         assert!(read(&path).is_err());
 
-        let step = Step {
+        let step = BundleStep {
             at: String::new(),
             by: "admin".into(),
             from: None,

@@ -9,8 +9,8 @@ use ringfort_base::limits::SUPERVISOR_TICK;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{Short, UNRECORDED_EXIT_REASON};
 use ringfort_observe::event::Kind;
-use ringfort_observe::logline::Record;
-use ringfort_observe::timeline::Entry;
+use ringfort_observe::logline::LogRecord;
+use ringfort_observe::timeline::TimelineEntry;
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_runtime::worker;
@@ -27,8 +27,8 @@ impl Timeline {
         let lines = reading.await.unwrap_or_default();
         let last = lines
             .last()
-            .and_then(|line| Record::parse(&line.bytes))
-            .and_then(Entry::of_record)?;
+            .and_then(|line| LogRecord::parse(&line.bytes))
+            .and_then(TimelineEntry::of_record)?;
         if last.kind == Kind::NodeStopped.name() {
             return None;
         }

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use crate::doctor::losses::RepairLedger;
-use crate::doctor::{Check, DamageTally, DamagedKey, Examination, Verdict};
+use crate::doctor::{Check, CheckVerdict, DamageTally, DamagedKey, Examination};
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_control::recover;
 use ringfort_proto::control::State;
@@ -217,7 +217,7 @@ impl Examiner<'_, '_> {
         }
 
         let (objects, damaged) = tally.into_check();
-        if has_read_objects || objects.verdict != Verdict::Ok {
+        if has_read_objects || objects.verdict != CheckVerdict::Ok {
             self.add_check(objects);
         }
         damaged

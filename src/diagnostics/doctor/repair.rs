@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::doctor::losses::{Loss, RepairLedger, RepairReport};
 use crate::doctor::offline::{IDENTITY_ADVICE, OfflineError, failed, free_name, hold};
-use crate::doctor::{Check, Examination, Verdict};
+use crate::doctor::{Check, CheckVerdict, Examination};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_control::consensus::{Consensus, ProposeError};
@@ -95,7 +95,7 @@ pub async fn accept_loss<T>(
 }
 
 fn is_loss_of_data(check: &Check) -> bool {
-    check.verdict == Verdict::Fail
+    check.verdict == CheckVerdict::Fail
         && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 

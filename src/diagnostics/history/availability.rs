@@ -19,7 +19,7 @@ use crate::history::{HistoryFile, Stored};
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
 use ringfort_features::sinks::SinkService;
-use ringfort_observe::availability::{Record, SinceLastCheck, Span, Summary};
+use ringfort_observe::availability::{AvailabilityRecord, SinceLastCheck, Span, Summary};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::diagnostics::dates;
@@ -52,7 +52,7 @@ pub struct Availability {
     cluster: Arc<Cluster>,
     disk: Arc<DataDisk>,
     sinks: Arc<SinkService>,
-    record: Arc<HistoryFile<Record>>,
+    record: Arc<HistoryFile<AvailabilityRecord>>,
     is_up: AtomicBool,
     cached: Mutex<Option<(Instant, AvailabilityView)>>,
 }
@@ -103,7 +103,7 @@ impl fmt::Display for AvailabilityView {
     }
 }
 
-impl Stored for Record {
+impl Stored for AvailabilityRecord {
     fn to_bytes(&self) -> Option<Vec<u8>> {
         serde_json::to_vec(self).ok()
     }
@@ -197,7 +197,7 @@ impl Availability {
         })
     }
 
-    pub fn record(&self) -> Record {
+    pub fn record(&self) -> AvailabilityRecord {
         self.record.lock().clone()
     }
 

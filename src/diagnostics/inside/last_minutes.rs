@@ -24,7 +24,7 @@ use ringfort_base::limits::INSIDE_FRESH;
 use ringfort_base::{schema, time};
 use ringfort_observe::figures;
 use ringfort_observe::figures::{FIGURES, FigureSample};
-use ringfort_observe::logline::Record;
+use ringfort_observe::logline::LogRecord;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::cluster::Cluster;
@@ -353,7 +353,7 @@ fn parse_samples(node: NodeId, lines: &[Blob]) -> Vec<FigureSample> {
     let records = lines
         .iter()
         .take(SAMPLES_MAX)
-        .filter_map(|line| Record::parse(&line.0));
+        .filter_map(|line| LogRecord::parse(&line.0));
     records
         .filter(|record| record.node == node)
         .filter_map(|record| FigureSample::of_record(&record))

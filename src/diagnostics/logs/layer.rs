@@ -12,8 +12,8 @@ use crate::logs::Logs;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_FIELD_BYTES_MAX;
 use ringfort_base::module_name;
-use ringfort_observe::flood::Verdict;
-use ringfort_observe::logline::{Record, text};
+use ringfort_observe::flood::FloodVerdict;
+use ringfort_observe::logline::{LogRecord, text};
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
 
@@ -84,9 +84,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let metadata = event.metadata();
         match self.logs.admit(metadata) {
-            Verdict::Dropped => return,
-            Verdict::Taken { dropped: 0 } => {}
-            Verdict::Taken { dropped } => self.logs.report_dropped(metadata.name(), dropped),
+            FloodVerdict::Dropped => return,
+            FloodVerdict::Taken { dropped: 0 } => {}
+            FloodVerdict::Taken { dropped } => self.logs.report_dropped(metadata.name(), dropped),
         }
 
         let mut visitor = FieldVisitor::default();
@@ -113,7 +113,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> tracing_subscriber::Layer<S> for La
         shown.push_str(&text::lines(&visitor.message));
         shown.push_str(&visitor.shown);
 
-        let record = Record {
+        let record = LogRecord {
             stamp: Stamp(0),
             node: NodeId(0),
             n: 0,

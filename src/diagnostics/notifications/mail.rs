@@ -23,7 +23,7 @@ use crate::history::availability::Availability;
 use crate::notifications::mail::digests::Digests;
 use crate::notifications::mail::ledger::MailLedger;
 use crate::notifications::mail::outbox::Outbox;
-use crate::notifications::mail::relay::{Failure, Relay};
+use crate::notifications::mail::relay::{Relay, RelayFailure};
 use ringfort_observe::alarm::{Alarm, Key};
 use ringfort_observe::crash::Short;
 use ringfort_runtime::app_alarms::AppAlarms;
@@ -60,9 +60,9 @@ pub(crate) enum SendError {
     #[error("mail is paused: {why}")]
     Paused { why: String },
     #[error(transparent)]
-    Relay(#[from] Failure),
+    Relay(#[from] RelayFailure),
     #[error("the mail to {to} was not taken: {source}")]
-    NotTaken { to: String, source: Failure },
+    NotTaken { to: String, source: RelayFailure },
 }
 
 impl From<SendError> for NodeError {

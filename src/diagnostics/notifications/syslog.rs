@@ -468,7 +468,7 @@ impl Worker for SyslogSender {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringfort_proto::access::audit::Outcome;
+    use ringfort_proto::access::audit::AuditOutcome;
     use ringfort_runtime::caller::Caller;
 
     #[test]
@@ -476,9 +476,9 @@ mod tests {
         let by = Caller::local().by();
         let log = |texts: &str| {
             let mut log = Log::default();
-            texts
-                .chars()
-                .for_each(|text| drop(log.push(by.clone(), text.into(), None, Outcome::Noted)));
+            texts.chars().for_each(|text| {
+                drop(log.push(by.clone(), text.into(), None, AuditOutcome::Noted))
+            });
             log
         };
         assert_eq!(

@@ -17,7 +17,7 @@ use ringfort_base::limits::CRASH_SEARCH_BUDGET;
 use ringfort_base::{release, schema, time};
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{Kind, Short};
-use ringfort_observe::logline::{Record, text};
+use ringfort_observe::logline::{LogRecord, text};
 use ringfort_observe::rescue::{Cause, LastExit, RescueHandover};
 use ringfort_proto::diagnostics::search::Direction;
 use ringfort_runtime::error::NodeError;
@@ -57,7 +57,7 @@ pub struct DataLocation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "RescueState")]
-pub enum State {
+pub enum RescueState {
     Well,
     /// The node failed at too many starts in a row, and its rescue console is running.
     Rescue,
@@ -88,7 +88,7 @@ pub struct StepView {
 #[schemars(rename = "RescueNotNeeded")]
 pub struct Well {
     /// Always `well`.
-    pub state: State,
+    pub state: RescueState,
     pub node: NodeId,
     pub name: String,
     pub release: String,
@@ -97,7 +97,7 @@ pub struct Well {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RescueOverview")]
 pub struct Overview {
-    pub state: State,
+    pub state: RescueState,
     /// Null if the identity is unreadable.
     pub node: Option<NodeId>,
     /// Empty if the identity is unreadable.
@@ -176,9 +176,9 @@ impl DataLocation {
         let steps = cause.steps().iter();
         Overview {
             state: if handover.is_some() {
-                State::Rescue
+                RescueState::Rescue
             } else {
-                State::Stopped
+                RescueState::Stopped
             },
             node,
             release: release::own().to_owned(),
@@ -358,7 +358,7 @@ impl DataLocation {
             .unwrap_or_default();
 
         let mut seen_kinds = BTreeSet::new();
-        let is_shown = |record: &Record| {
+        let is_shown = |record: &LogRecord| {
             // A refusal has the field `problem`, and a line that counts dropped lines has `place`.
             let kind = record
                 .fields
@@ -369,7 +369,7 @@ impl DataLocation {
         let records = page
             .lines
             .iter()
-            .filter_map(|line| Record::parse(&line.bytes))
+            .filter_map(|line| LogRecord::parse(&line.bytes))
             .filter(is_shown);
 
         let mut lines: Vec<String> = records
@@ -399,10 +399,10 @@ impl DataLocation {
             }
         })?;
 
-        let mut records: Vec<Record> = found
+        let mut records: Vec<LogRecord> = found
             .lines
             .iter()
-            .filter_map(|line| Record::parse(&line.0))
+            .filter_map(|line| LogRecord::parse(&line.0))
             .collect();
         let damaged = found.damaged + found.lines.len().saturating_sub(records.len()) as u64;
 
@@ -415,7 +415,7 @@ impl DataLocation {
             records.reverse();
         }
         let newest = records.last().map(|record| record.key().to_string());
-        let view = |record: Record| LineView {
+        let view = |record: LogRecord| LineView {
             at: time::rfc3339(record.stamp.ms()),
             name: name.to_owned(),
             record: text::plain_record(record),
@@ -444,13 +444,13 @@ fn last_exit_of(short: &Short) -> LastExit {
 mod tests {
     use std::path::Path;
 
-    use super::{DataLocation, State};
-    use crate::doctor::Verdict;
+    use super::{DataLocation, RescueState};
+    use crate::doctor::CheckVerdict;
     use crate::log_search::LogQuery;
     use crate::logs;
     use ringfort_base::id::NodeId;
     use ringfort_observe::crash::{CrashId, Kind, Report};
-    use ringfort_observe::logline::Record;
+    use ringfort_observe::logline::LogRecord;
     use ringfort_observe::rescue::RescueHandover;
     use ringfort_proto::diagnostics::search::Level;
     use ringfort_proto::diagnostics::stamp::Stamp;
@@ -482,7 +482,7 @@ mod tests {
         let overview = location.stopped();
         assert_eq!(
             (overview.state, overview.crashes.len(), overview.ends),
-            (State::Stopped, 3, 0)
+            (RescueState::Stopped, 3, 0)
         );
         let last = overview.last.unwrap();
         assert_eq!(
@@ -519,7 +519,7 @@ mod tests {
         );
         assert_eq!(
             (overview.state, overview.checks[0].verdict),
-            (State::Rescue, Verdict::Fail)
+            (RescueState::Rescue, CheckVerdict::Fail)
         );
     }
 
@@ -547,7 +547,7 @@ mod tests {
             .chain(refusals)
             .chain([("the worker ended", None)]);
         for (n, (message, problem)) in (1..).zip(lines) {
-            let record = Record {
+            let record = LogRecord {
                 stamp: Stamp::of_ms(n),
                 node: NodeId(1),
                 n,

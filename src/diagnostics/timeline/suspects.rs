@@ -47,7 +47,7 @@ pub enum Onset {
 
 /// A timeline entry about a change that a person or a schedule has made.
 #[derive(Clone)]
-pub struct Change {
+pub struct SuspectChange {
     /// When the change was made, in RFC 3339 form.
     pub at: String,
     pub text: String,
@@ -55,7 +55,7 @@ pub struct Change {
     pub effects: Effects,
 }
 
-impl Change {
+impl SuspectChange {
     /// Returns `None` if the entry records no action, as with an alarm.
     pub fn new(at: String, text: String, facts: EventFacts) -> Option<Self> {
         Some(Self {
@@ -71,13 +71,13 @@ impl Suspects {
     /// Selects the suspects from `history`, which is sorted newest first. The problem began within
     /// `began_ms`.
     pub fn of(
-        history: &[Change],
+        history: &[SuspectChange],
         problem: &[Resource],
         code: Option<Code>,
         (began_ms, onset): (&RangeInclusive<u64>, Onset),
     ) -> Self {
         let mut suspects = Self::default();
-        for Change {
+        for SuspectChange {
             at,
             text,
             facts,
@@ -136,8 +136,8 @@ impl Suspects {
 }
 
 /// Whether the change at `at` pauses only tasks, and no later change resumes them.
-fn is_lasting_pause_of_task(history: &[Change], at: &str, facts: &EventFacts) -> bool {
-    let resumes = |later: &Change| {
+fn is_lasting_pause_of_task(history: &[SuspectChange], at: &str, facts: &EventFacts) -> bool {
+    let resumes = |later: &SuspectChange| {
         later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources
     };
     facts.action == Some(AuditAction::Pause)

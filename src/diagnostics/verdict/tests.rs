@@ -1,6 +1,6 @@
 //! The first sentence and the state of the verdict, for each kind of evidence.
 
-use super::{Assessment, Evidence, State};
+use super::{Assessment, ClusterHealth, Evidence};
 use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, Finding, fold};
 use ringfort_proto::alarm_code::Code;
@@ -8,7 +8,7 @@ use ringfort_proto::alarm_code::Code;
 fn healthy<'e>() -> Evidence<'e> {
     let names = [(NodeId(3), "n3".to_owned())].into();
     Evidence {
-        counts: Some(Assessment::new(State::Ok, "Requests succeed.")),
+        counts: Some(Assessment::new(ClusterHealth::Ok, "Requests succeed.")),
         names,
         ..Evidence::default()
     }
@@ -20,23 +20,27 @@ fn alarm_on_n3(code: Code) -> Vec<Alarm> {
 }
 
 #[track_caller]
-fn assert_begins(evidence: &Evidence<'_>, state: State, beginning: &str) {
+fn assert_begins(evidence: &Evidence<'_>, state: ClusterHealth, beginning: &str) {
     let verdict = evidence.verdict();
     assert!(verdict.state == state, "{verdict:?}");
     assert!(verdict.text.starts_with(beginning), "{verdict:?}");
     assert_eq!(
         verdict.text.contains("All is well"),
-        state == State::Ok,
+        state == ClusterHealth::Ok,
         "{verdict:?}"
     );
 }
 
 #[test]
 fn the_first_sentence_states_whether_requests_succeed() {
-    assert_begins(&healthy(), State::Ok, "Requests succeed. All is well.");
+    assert_begins(
+        &healthy(),
+        ClusterHealth::Ok,
+        "Requests succeed. All is well.",
+    );
     assert_begins(
         &Evidence::default(),
-        State::Notice,
+        ClusterHealth::Notice,
         "Whether requests succeed is not known",
     );
     assert_begins(
@@ -44,13 +48,13 @@ fn the_first_sentence_states_whether_requests_succeed() {
             all_drained: true,
             ..healthy()
         },
-        State::Failing,
+        ClusterHealth::Failing,
         "Requests through a load balancer fail",
     );
 
     let changed = Assessment {
         remark: Some("Traffic has changed."),
-        ..Assessment::new(State::Notice, "Requests succeed.")
+        ..Assessment::new(ClusterHealth::Notice, "Requests succeed.")
     };
     let alarms = alarm_on_n3(Code::SlowDisk);
     let evidence = Evidence {
@@ -70,7 +74,7 @@ fn the_first_sentence_states_whether_requests_succeed() {
             alarms: &alarms,
             ..healthy()
         },
-        State::Failing,
+        ClusterHealth::Failing,
         "Requests fail,",
     );
 }
@@ -83,7 +87,7 @@ fn missing_counts_are_not_taken_for_good_ones() {
     };
     assert_begins(
         &silent,
-        State::Notice,
+        ClusterHealth::Notice,
         "Requests succeed; the counts of n3 are missing.",
     );
 
@@ -93,7 +97,7 @@ fn missing_counts_are_not_taken_for_good_ones() {
             alarms: &alarms,
             ..silent
         },
-        State::Failing,
+        ClusterHealth::Failing,
         "Requests fail on n3",
     );
     assert_begins(
@@ -101,7 +105,7 @@ fn missing_counts_are_not_taken_for_good_ones() {
             alarms: &alarms,
             ..healthy()
         },
-        State::Degraded,
+        ClusterHealth::Degraded,
         "Some requests are refused.",
     );
 }

@@ -17,8 +17,8 @@ use ringfort_base::checksum::Running;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS,
-    UploadId, Version, chunk_count,
+    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, FileMetadata, Precondition,
+    UPLOAD_STALL_TIMEOUT_MS, UploadId, Version, chunk_count,
 };
 use ringfort_runtime::admission::WaitPermit;
 use ringfort_runtime::caller::Caller;
@@ -133,7 +133,7 @@ impl Files {
     /// Removes an unfinished upload from its row, and returns the new row. Retries until the
     /// sweeper would expire the upload. Otherwise uploads broken by a short network split would
     /// block their key until then.
-    async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<Row, NodeError> {
+    async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<FileMetadata, NodeError> {
         let began = time::mono();
         loop {
             match self.compare_and_set(file, &Edit::Abort(upload), None).await {

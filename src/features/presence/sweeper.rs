@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Presence, TrackedBucket};
 use crate::kv_requests::all_keys;
-use crate::watch::event::Change;
+use crate::watch::event::KeyChange;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::ROWS_MAX;
@@ -19,7 +19,7 @@ use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::presence::roster::{self, Roster};
-use ringfort_proto::presence::{self, Intent, Row};
+use ringfort_proto::presence::{self, Intent, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::gaps::Gap;
@@ -111,9 +111,9 @@ impl Presence {
         loop {
             match changes.next().await {
                 Event::Change(change) => {
-                    let rows: Vec<Row> = change
+                    let rows: Vec<PresenceClaim> = change
                         .bodies()
-                        .filter_map(|body| Row::decode(&body.0))
+                        .filter_map(|body| PresenceClaim::decode(&body.0))
                         .collect();
                     let id = String::from_utf8_lossy(&change.key);
                     self.observe(tracked, &id, &rows);
@@ -159,7 +159,7 @@ impl Presence {
             .keys
             .visit_objects(tracked.rows, all, 4 * ROWS_MAX, |key, object| {
                 let id = String::from_utf8_lossy(key);
-                let rows = Row::all_of(object);
+                let rows = PresenceClaim::all_of(object);
                 self.observe(tracked, &id, &rows);
                 if rows.is_empty()
                     && let Some(at_ms) = object.siblings.iter().map(Sibling::at_ms).max()
@@ -211,13 +211,16 @@ impl Presence {
         });
 
         for (object, key) in read.await? {
-            let rows = object.as_deref().map(Row::all_of).unwrap_or_default();
+            let rows = object
+                .as_deref()
+                .map(PresenceClaim::all_of)
+                .unwrap_or_default();
             self.observe(tracked, &String::from_utf8_lossy(key.user_key()), &rows);
         }
         Ok(())
     }
 
-    fn observe(&self, tracked: &TrackedBucket, id: &str, rows: &[Row]) {
+    fn observe(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         if !rows.is_empty() {
             tracked.departures.lock().forget(id);
         }
@@ -228,12 +231,12 @@ impl Presence {
         );
     }
 
-    fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[Row]) {
+    fn announce(&self, tracked: &TrackedBucket, id: &str, rows: &[PresenceClaim]) {
         self.watches.announce(tracked.bucket, id.as_bytes(), || {
             let value = presence::fold(rows)
                 .map(|(_, value)| value)
                 .filter(|value| !value.0.is_empty());
-            Change {
+            KeyChange {
                 key: id.into(),
                 etag: roster::version(rows).map(|version| format!("\"{version:016x}\"")),
                 expires_ms: None,

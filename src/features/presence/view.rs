@@ -17,7 +17,7 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{schema, units};
 use ringfort_proto::kv::embed;
 use ringfort_proto::presence::roster::{Count, Roster};
-use ringfort_proto::presence::{self, Row};
+use ringfort_proto::presence::{self, PresenceClaim};
 use ringfort_runtime::error::NodeError;
 
 /// A page ends early after skipping departed ids for this long, before common clients time out.
@@ -98,7 +98,7 @@ impl Presence {
             return Ok(None);
         };
         let stored = self.keys.read_key(&tracked.index_key(id)?, None).await?;
-        Ok(stored.and_then(|stored| self.present_view(id, &Row::all_of(&stored))))
+        Ok(stored.and_then(|stored| self.present_view(id, &PresenceClaim::all_of(&stored))))
     }
 
     /// Returns a page of the present ids with a prefix. With a `limit` of 0 it returns only the
@@ -137,7 +137,7 @@ impl Presence {
                 limit + 1,
                 |key, object| {
                     let id = String::from_utf8_lossy(key);
-                    match self.present_view(&id, &Row::all_of(object)) {
+                    match self.present_view(&id, &PresenceClaim::all_of(object)) {
                         Some(_) if ids.len() == limit => {
                             next = ids.last().map(|last| last.id.clone())
                         }
@@ -194,7 +194,10 @@ impl Presence {
             forward_range(prefix, ""),
             LIST_PAGE_MAX,
             |key, object| {
-                listed.update(&String::from_utf8_lossy(key), &Row::all_of(object));
+                listed.update(
+                    &String::from_utf8_lossy(key),
+                    &PresenceClaim::all_of(object),
+                );
                 true
             },
         );
@@ -210,7 +213,7 @@ impl Presence {
             .map_or_else(|| format!("machine {node}"), |member| member.name.clone())
     }
 
-    fn present_view(&self, id: &str, rows: &[Row]) -> Option<Present> {
+    fn present_view(&self, id: &str, rows: &[PresenceClaim]) -> Option<Present> {
         let (since_ms, sent) = presence::fold(rows)?;
         let value = embed::Json::of(&sent.0)
             .portable()

@@ -17,8 +17,8 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::paxos::operation::{Operation, etag};
 use ringfort_proto::queue::id::{JobId, Tag};
-use ringfort_proto::queue::row::{Job, Row};
-use ringfort_proto::queue::step::{JobCommand, Reply, Step, TargetJobs};
+use ringfort_proto::queue::row::{Job, QueueRow};
+use ringfort_proto::queue::step::{JobCommand, QueueStep, Reply, TargetJobs};
 use ringfort_proto::queue::{GROUP_JOBS_MAX, UNGROUPED_PREFIX, archive};
 use ringfort_runtime::error::NodeError;
 
@@ -71,7 +71,7 @@ impl Queues {
             try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
             self.apply_step(
                 key,
-                Step::Evict(jobs.iter().map(Job::fingerprint).collect()),
+                QueueStep::Evict(jobs.iter().map(Job::fingerprint).collect()),
             )
             .await?;
         }
@@ -80,7 +80,7 @@ impl Queues {
 
     /// Whether the row is an archived job whose retention has ended. Both the cluster time and the
     /// recent history of this node's clock must agree, so that a clock jump deletes nothing early.
-    pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &Row) -> bool {
+    pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &QueueRow) -> bool {
         if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
             return false;
         }
@@ -243,7 +243,7 @@ impl Queues {
 
         if command == JobCommand::Retry {
             changed = self
-                .apply_command_step(queue, key, Step::Revive(archived.job.to_json()))
+                .apply_command_step(queue, key, QueueStep::Revive(archived.job.to_json()))
                 .await?;
         }
         if changed.left == 0 && self.delete_archived(&archived).await? {
@@ -260,7 +260,7 @@ impl Queues {
         command: JobCommand,
         target: TargetJobs,
     ) -> Result<JobsChanged, NodeError> {
-        self.apply_command_step(queue, key, Step::Order(command, target))
+        self.apply_command_step(queue, key, QueueStep::Order(command, target))
             .await
     }
 
@@ -269,7 +269,7 @@ impl Queues {
         &self,
         queue: &Queue,
         key: &str,
-        step: Step,
+        step: QueueStep,
     ) -> Result<JobsChanged, NodeError> {
         let Reply::Ordered { jobs, left } = self.apply_step(&queue.key(key)?, step).await? else {
             return Err(NodeError::Unknown);
@@ -343,7 +343,7 @@ impl Queues {
         for ((.., id), archived) in oldest.into_iter().take(GROUP_JOBS_MAX) {
             let changed = match &archived {
                 Some(archived) => {
-                    self.apply_command_step(queue, group, Step::Revive(archived.job.to_json()))
+                    self.apply_command_step(queue, group, QueueStep::Revive(archived.job.to_json()))
                         .await?
                 }
                 None => {

@@ -3,7 +3,7 @@
 
 use ringfort_base::time;
 use ringfort_observe::outcomes::dependencies::Obstacle;
-use ringfort_proto::queue::row::{Row, State};
+use ringfort_proto::queue::row::{JobStage, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 
 /// A group counts as blocked only from this many waiting jobs. Fewer are ordinary use.
@@ -22,9 +22,9 @@ pub(super) struct BlockedGroup {
 }
 
 impl BlockedGroup {
-    pub(super) fn of(row: &Row) -> Option<Self> {
+    pub(super) fn of(row: &QueueRow) -> Option<Self> {
         let (first, others) = row.jobs.split_first()?;
-        if row.states().next() != Some(State::Delayed) {
+        if row.states().next() != Some(JobStage::Delayed) {
             return None;
         }
         let wait = first.wait.filter(|wait| wait.ms >= DELAY_MS_MIN)?;
@@ -73,13 +73,13 @@ impl BlockedGroup {
 mod tests {
     use super::BlockedGroup;
     use ringfort_proto::queue::id::Tag;
-    use ringfort_proto::queue::row::{Body, Row};
-    use ringfort_proto::queue::step::{NewJob, Step};
+    use ringfort_proto::queue::row::{Body, QueueRow};
+    use ringfort_proto::queue::step::{NewJob, QueueStep};
 
     const HOUR_MS: u64 = 3_600_000;
 
     fn blocked_jobs(delays_ms: &[u64]) -> Option<usize> {
-        let mut row = Row::default();
+        let mut row = QueueRow::default();
         for (nth, delay_ms) in (1..).zip(delays_ms.iter().copied()) {
             let job = NewJob {
                 content_type: String::new(),
@@ -92,7 +92,7 @@ mod tests {
                 name: None,
             };
             row.advance(nth);
-            row.apply(&Step::Put(job), Tag(nth));
+            row.apply(&QueueStep::Put(job), Tag(nth));
         }
         BlockedGroup::of(&row).map(|group| group.jobs)
     }

@@ -28,7 +28,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::{self, Row};
+use ringfort_proto::queue::row::{self, QueueRow};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -332,7 +332,7 @@ impl Queues {
             .scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
                 match cell::value(&object)
                     .and_then(|value| value.live(0))
-                    .map(|(_, body)| Row::decode(&body.0))
+                    .map(|(_, body)| QueueRow::decode(&body.0))
                 {
                     Some(Some(mut row)) => {
                         if row::is_in_the_future(row.at, time.now_ms)

@@ -18,9 +18,9 @@ use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::UNGROUPED_PREFIX;
 use ringfort_proto::queue::id::{RunningJob, Tag};
-use ringfort_proto::queue::progress::Progress;
-use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
+use ringfort_proto::queue::progress::JobProgress;
+use ringfort_proto::queue::row::QueueRow;
+use ringfort_proto::queue::step::{NewJob, QueueStep, Reply, Reserve};
 use ringfort_proto::refusal::Reason;
 use ringfort_runtime::error::NodeError;
 
@@ -39,8 +39,8 @@ pub struct JobRun {
     /// A hash of each group to which this run has added a job.
     target_groups: Mutex<BTreeSet<Tag>>,
     /// The results that earlier runs of the job have saved.
-    saved: Progress,
-    progress: Mutex<Progress>,
+    saved: JobProgress,
+    progress: Mutex<JobProgress>,
     /// A hash of the argument of each `once` key that this run has used.
     arguments: Mutex<BTreeMap<Tag, Tag>>,
     has_cancelled: AtomicBool,
@@ -48,7 +48,7 @@ pub struct JobRun {
 }
 
 impl JobRun {
-    pub fn new(job: RunningJob, saved: Progress) -> Self {
+    pub fn new(job: RunningJob, saved: JobProgress) -> Self {
         Self {
             job,
             call_permits: Semaphore::new(CONCURRENT_CALLS_MAX),
@@ -62,7 +62,7 @@ impl JobRun {
     }
 
     /// The progress to save, or `None` if this run has added no result.
-    pub fn unsaved_progress(&self) -> Option<Progress> {
+    pub fn unsaved_progress(&self) -> Option<JobProgress> {
         Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
     }
 
@@ -125,7 +125,7 @@ impl Queues {
             .map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
     }
 
-    async fn read_group_row(&self, job: &RunningJob) -> Result<Option<Row>, NodeError> {
+    async fn read_group_row(&self, job: &RunningJob) -> Result<Option<QueueRow>, NodeError> {
         let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else {
             return Ok(None);
         };
@@ -134,7 +134,7 @@ impl Queues {
             .map(Some)
     }
 
-    pub(super) async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
+    pub(super) async fn read_row(&self, key: &IndexKey) -> Result<QueueRow, NodeError> {
         decode_stored_row(self.keys.strong().read(key).await?.as_ref())
     }
 
@@ -166,7 +166,10 @@ impl Queues {
 
         let reply = loop {
             match self
-                .apply_step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve))
+                .apply_step(
+                    &key,
+                    QueueStep::PutByJob(job.clone(), run.job.id.job, reserve),
+                )
                 .await
             {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {

@@ -18,7 +18,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::level::Level;
 use ringfort_proto::queue::id::JobId;
-use ringfort_proto::queue::row::Row;
+use ringfort_proto::queue::row::QueueRow;
 use ringfort_proto::queue::step::{BACKOFF_MS_MAX, JobCommand, TargetJobs};
 use ringfort_proto::queue::{DIED_FIELD, READY_FIELD, UNGROUPED_PREFIX, archive, options};
 use ringfort_proto::refusal::Reason;
@@ -46,10 +46,12 @@ pub struct JobsChanged {
 }
 
 /// Decodes a row, which holds the jobs of one group. A missing value gives an empty row.
-pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
+pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<QueueRow, NodeError> {
     value
         .and_then(|it| it.live(0))
-        .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
+        .map_or(Some(QueueRow::default()), |(_, body)| {
+            QueueRow::decode(&body.0)
+        })
         .ok_or_else(corrupt_row_error)
 }
 

@@ -23,10 +23,10 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::queue::options::{check_group, check_lease};
-use ringfort_proto::queue::progress::Progress;
+use ringfort_proto::queue::progress::JobProgress;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::{Head, Row, SKEW_MS};
-use ringfort_proto::queue::step::{LeaseTerms, Reply, Report, Step};
+use ringfort_proto::queue::row::{Head, QueueRow, SKEW_MS};
+use ringfort_proto::queue::step::{LeaseTerms, QueueStep, Reply, Report};
 use ringfort_proto::watch::feed::POLL_WAIT_MS;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -50,7 +50,7 @@ pub struct TakeOptions {
     /// How long the worker will wait if no job is ready.
     pub wait: Duration,
     pub began: Instant,
-    /// Whether the app itself runs the job; see [`Step::Lease`].
+    /// Whether the app itself runs the job; see [`QueueStep::Lease`].
     pub is_for_app: bool,
 }
 
@@ -257,7 +257,7 @@ impl Queues {
             return Ok(false);
         };
 
-        let row = Row::decode(&body.0).ok_or_else(corrupt_row_error)?;
+        let row = QueueRow::decode(&body.0).ok_or_else(corrupt_row_error)?;
         Ok(row
             .jobs
             .iter()
@@ -520,7 +520,7 @@ impl Queues {
         let mut failure = None;
         for (key, reply) in keys.iter().zip(replies) {
             let (taken, progress, device) = match reply {
-                Ok(Reply::Taken(taken)) => (taken, Progress::default(), None),
+                Ok(Reply::Taken(taken)) => (taken, JobProgress::default(), None),
                 Ok(Reply::TakenWith {
                     taken,
                     progress,
@@ -590,7 +590,7 @@ impl Queues {
             delay_ms: Some(SKEW_MS),
             retry: true,
         };
-        let step = Step::Report {
+        let step = QueueStep::Report {
             job: id.job,
             take: *take,
             report,

@@ -10,9 +10,9 @@ use ringfort_base::{codec, schema, time};
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::{JobId, Tag};
-use ringfort_proto::queue::progress::Progress;
+use ringfort_proto::queue::progress::JobProgress;
 use ringfort_proto::queue::request::Counts;
-use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
+use ringfort_proto::queue::row::{Body, Cause, Job, JobStage, Span};
 use ringfort_proto::queue::step::LeasedJob;
 
 ringfort_base::api_enum! {
@@ -93,7 +93,7 @@ pub struct JobView {
     pub value_b64: Option<String>,
     /// The results that earlier runs have saved. Used only for jobs that the app itself runs.
     #[serde(skip)]
-    pub progress: Progress,
+    pub progress: JobProgress,
     #[serde(skip)]
     pub device: Option<Tag>,
 }
@@ -193,11 +193,11 @@ impl JobView {
     }
 
     /// The view of a job in a list. `state` is `None` for a dead job.
-    pub(super) fn from_stored(key: &str, job: Job, state: Option<State>) -> Self {
+    pub(super) fn from_stored(key: &str, job: Job, state: Option<JobStage>) -> Self {
         let shown_state = match state {
-            Some(State::Ready) => JobState::Ready,
-            Some(State::Running) => JobState::Running,
-            Some(State::Delayed) => JobState::Delayed,
+            Some(JobStage::Ready) => JobState::Ready,
+            Some(JobStage::Running) => JobState::Running,
+            Some(JobStage::Delayed) => JobState::Delayed,
             None => JobState::Dead,
         };
         let cause = job.death.map(|death| match death.cause {
@@ -205,7 +205,7 @@ impl JobView {
             Cause::Failed => DeathCause::Failed,
             Cause::Abandoned => DeathCause::Abandoned,
         });
-        let wait = if state == Some(State::Ready) {
+        let wait = if state == Some(JobStage::Ready) {
             None
         } else {
             job.wait

@@ -20,7 +20,7 @@ use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::object::{Action, Object};
 use ringfort_proto::kv::rows::Depth;
-use ringfort_proto::register::{REFUSED_MAX, RefusedState, Row, refused_bucket};
+use ringfort_proto::register::{REFUSED_MAX, RefusedState, RegisterRow, refused_bucket};
 
 const PAGE_MAX: usize = 100;
 
@@ -145,7 +145,7 @@ impl Registers {
         state: &Stored,
     ) -> Result<String, NodeError> {
         let name = name_of(fence, state);
-        let mut row = Row::default();
+        let mut row = RegisterRow::default();
         row.fence = fence;
         row.set_state(Some(state));
 

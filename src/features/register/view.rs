@@ -12,7 +12,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::paxos::operation;
-use ringfort_proto::register::Row;
+use ringfort_proto::register::RegisterRow;
 use ringfort_proto::tasks::lives::Lives;
 
 /// The most rows that one page of a filtered list scans.
@@ -67,7 +67,7 @@ pub(super) fn id_texts(id: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 impl IdView {
-    fn of(id: &[u8], row: &Row, etag: Option<String>) -> Self {
+    fn of(id: &[u8], row: &RegisterRow, etag: Option<String>) -> Self {
         let (id, id_b64) = id_texts(id);
         let since = row.since.clone();
         let content_type = row.content_type.clone();
@@ -159,7 +159,7 @@ impl Registers {
             scanned += 1;
             last = id.to_vec();
 
-            let row: Row = from_json(&value)?;
+            let row: RegisterRow = from_json(&value)?;
             let key = IndexKey::new(bucket, &Key::new(id.to_vec())?);
             let holder = row.holder(floor_of(&view, &key)).map(str::to_owned);
             if by.is_none()

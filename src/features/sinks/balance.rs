@@ -13,7 +13,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::sort;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::change_log::entry::{self, EntryId, HOUR_MS, PROGRESS, Segment, Slot};
-use ringfort_proto::change_log::progress::{Outcome, Progress};
+use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::kv::object::Object;
@@ -68,12 +68,12 @@ impl SinkService {
         snapshot: Option<&Arc<Snapshot>>,
         log: BucketId,
         hours: &RangeInclusive<u64>,
-    ) -> Result<BTreeMap<Segment, Progress>, NodeError> {
+    ) -> Result<BTreeMap<Segment, DeliveryProgress>, NodeError> {
         let mut all = BTreeMap::new();
         let after = entry::key_prefix(PROGRESS, *hours.start()).to_vec();
         let collect = |key: &[u8], object: &Object| match Slot::of(log, key) {
             Some(Slot::Progress(segment)) if hours.contains(&segment.hour) => {
-                all.insert(segment, Progress::of(Some(object)));
+                all.insert(segment, DeliveryProgress::of(Some(object)));
                 true
             }
             _ => false,
@@ -164,20 +164,22 @@ impl SinkService {
                 let add = move || {
                     for (segment, progress) in progress {
                         let (hour, sum) = hours.entry(segment.hour).or_default();
-                        let delivered = progress.with(feed, Outcome::Delivered);
+                        let delivered = progress.with(feed, DeliveryOutcome::Delivered);
                         *sum += delivered
                             .iter()
                             .map(|number| entry::weight(&EntryId { segment, number }.to_string()))
                             .sum::<u64>();
                         hour.delivered += delivered.count();
 
-                        let parked = progress.with(feed, Outcome::Parked);
+                        let parked = progress.with(feed, DeliveryOutcome::Parked);
                         let retried = progress.waiting(feed, &parked).count();
                         hour.parked += parked.count() - retried;
                         hour.waiting += retried;
-                        hour.dropped += progress.with(feed, Outcome::Dropped).count();
+                        hour.dropped += progress.with(feed, DeliveryOutcome::Dropped).count();
                         hour.waiting += held.get(&segment).map_or(0, |held| {
-                            progress.lacking(feed, Outcome::Parked, held).count()
+                            progress
+                                .lacking(feed, DeliveryOutcome::Parked, held)
+                                .count()
                         });
                     }
 
@@ -231,7 +233,7 @@ impl SinkService {
                 .await?
             {
                 if after.is_none_or(|after| segment >= after.segment) {
-                    let delivered = progress.with(bucket_feed.id, Outcome::Delivered);
+                    let delivered = progress.with(bucket_feed.id, DeliveryOutcome::Delivered);
                     let later = delivered
                         .iter()
                         .map(|number| EntryId { segment, number })

@@ -17,7 +17,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::backlog::TAKEOVER_MS;
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::change_log::entry::Addressees;
 use ringfort_proto::change_log::sink::{Feed, SITE, SinkCommand};
 use ringfort_proto::control::Command;
@@ -138,7 +138,7 @@ impl SinkService {
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
             let new = changes_of(&key, object, with_deleted, logged_ms);
-            bytes += new.iter().map(Change::bytes).sum::<usize>();
+            bytes += new.iter().map(LoggedChange::bytes).sum::<usize>();
             changes.extend(new);
             keys += 1;
             last_key = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
@@ -180,7 +180,12 @@ impl SinkService {
     }
 }
 
-fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -> Vec<Change> {
+fn changes_of(
+    key: &Blob,
+    object: &Object,
+    with_deleted: bool,
+    logged_ms: u64,
+) -> Vec<LoggedChange> {
     let mut versions = object
         .siblings
         .iter()
@@ -190,10 +195,15 @@ fn changes_of(key: &Blob, object: &Object, with_deleted: bool, logged_ms: u64) -
             return Vec::new();
         }
 
-        return vec![Change::of_record(key.clone(), top, Cause::Copy, logged_ms)];
+        return vec![LoggedChange::of_record(
+            key.clone(),
+            top,
+            Cause::Copy,
+            logged_ms,
+        )];
     }
 
-    let change = |version: &Sibling| Change {
+    let change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
         replaces: Vec::new(),

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use ringfort_base::id::ClusterId;
 use ringfort_base::{codec, schema, time};
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::kv::causal::Dot;
 
@@ -132,7 +132,7 @@ impl<'e> Event<'e> {
 
 /// Returns the time of an event. After one write under a clock that was ahead, the key's later
 /// versions stay ahead too, so those events use the time of logging.
-fn written_ms(change: &Change) -> u64 {
+fn written_ms(change: &LoggedChange) -> u64 {
     let stamp_ms = change.version.at_ms();
     let is_ahead =
         stamp_ms > change.logged_ms + time::millis(ringfort_base::limits::CLOCK_SKEW_MAX);
@@ -143,7 +143,7 @@ pub(super) fn render(
     cluster: ClusterId,
     id: EntryId,
     bucket: &str,
-    change: &Change,
+    change: &LoggedChange,
 ) -> Box<RawValue> {
     let sibling = &change.version;
     let key = &change.key.0;

@@ -10,9 +10,9 @@ use super::view::{Affected, ParkedView};
 use super::{BucketFeed, CONCURRENCY_MAX, SinkService, event, feeds_by_name};
 use crate::errors::invalid;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::{EntryId, Segment};
-use ringfort_proto::change_log::progress::{Outcome, Progress};
+use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::resource::ResourceKind;
@@ -59,9 +59,9 @@ pub enum EventSelection {
 
 impl SinkOrder {
     /// Returns the entries whose outcome this order can change.
-    fn candidates(self, progress: &Progress, feed: SinkId) -> Tally {
+    fn candidates(self, progress: &DeliveryProgress, feed: SinkId) -> Tally {
         if self == Self::Resend {
-            progress.with(feed, Outcome::Delivered)
+            progress.with(feed, DeliveryOutcome::Delivered)
         } else {
             progress.parked(feed)
         }
@@ -174,7 +174,7 @@ impl SinkService {
                 .keys
                 .read_key(&id.index_key(), None)
                 .await?
-                .and_then(|entry| Change::of(&entry));
+                .and_then(|entry| LoggedChange::of(&entry));
             let bucket_feed = feeds.iter().find(|feed| feed.log == id.segment.bucket);
             let (Some(change), Some(bucket_feed)) = (change, bucket_feed) else {
                 continue;
@@ -239,7 +239,7 @@ impl SinkService {
             };
 
             let stored = self.keys.read_key(&segment.index_key(), None).await?;
-            let mut progress = Progress::of(stored.as_deref());
+            let mut progress = DeliveryProgress::of(stored.as_deref());
             let numbers = match order {
                 SinkOrder::Park => {
                     progress.waiting(bucket_feed.id, &self.existing(segment, &numbers).await?)
@@ -259,7 +259,7 @@ impl SinkService {
                 }
                 SinkOrder::Drop => {
                     for number in numbers.iter() {
-                        progress.record(bucket_feed.id, number, Outcome::Dropped);
+                        progress.record(bucket_feed.id, number, DeliveryOutcome::Dropped);
                     }
                 }
                 SinkOrder::Resend | SinkOrder::Retry => {

@@ -14,10 +14,10 @@ use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_observe::outcomes::OK;
 use ringfort_proto::change_log::backlog::Item;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::change_log::pace::BatchSizer;
-use ringfort_proto::change_log::progress::{Outcome, Progress};
+use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::change_log::sink::SITE;
 use ringfort_proto::refusal::Reason;
@@ -46,7 +46,7 @@ pub struct PullOptions {
 /// Leased changes, each with the name of its bucket.
 pub struct Taken {
     pub batch: Option<String>,
-    pub changes: Vec<(EntryId, String, Change)>,
+    pub changes: Vec<(EntryId, String, LoggedChange)>,
 }
 
 fn leases_of(batch: &str) -> Result<Vec<(NodeId, u64)>, NodeError> {
@@ -169,7 +169,7 @@ impl SinkService {
             }
         }
 
-        let with_bucket_name = |(id, change): (EntryId, Change)| match feeds
+        let with_bucket_name = |(id, change): (EntryId, LoggedChange)| match feeds
             .iter()
             .find(|bucket_feed| bucket_feed.log == id.segment.bucket)
         {
@@ -377,7 +377,7 @@ impl SinkService {
         limit: usize,
         bytes_max: usize,
         skipped: &[Item],
-    ) -> Vec<(Item, Change)> {
+    ) -> Vec<(Item, LoggedChange)> {
         self.read_new_progress().await;
         let state = self.control.state();
         let feeds: Vec<_> = state
@@ -402,7 +402,7 @@ impl SinkService {
         name: &str,
         items: Vec<Item>,
         bytes_max: usize,
-    ) -> Vec<(Item, Change)> {
+    ) -> Vec<(Item, LoggedChange)> {
         let mut found = Vec::with_capacity(items.len());
         let mut bytes = 0;
         for (feed, id) in items {
@@ -449,8 +449,9 @@ impl SinkService {
     }
 
     /// Reads the local replica of an entry. `None` if it is missing or damaged.
-    pub(super) fn read_entry(&self, id: EntryId) -> Result<Option<Change>, StoreError> {
-        Ok(skip_damaged(self.store.read(&id.index_key()))?.and_then(|stored| Change::of(&stored)))
+    pub(super) fn read_entry(&self, id: EntryId) -> Result<Option<LoggedChange>, StoreError> {
+        Ok(skip_damaged(self.store.read(&id.index_key()))?
+            .and_then(|stored| LoggedChange::of(&stored)))
     }
 
     pub(super) async fn handle_take(
@@ -542,7 +543,7 @@ impl SinkService {
                 .fetch_add(u64::from(why.is_none()), Ordering::Relaxed);
             backlog.record(
                 item,
-                why.map_or(Outcome::Delivered, |_| Outcome::Parked),
+                why.map_or(DeliveryOutcome::Delivered, |_| DeliveryOutcome::Parked),
                 why.unwrap_or_default(),
                 wall_ms,
             );
@@ -584,8 +585,9 @@ impl SinkService {
 
         let mut ids = Vec::new();
         for (segment, held) in held {
-            let needed = Progress::of(self.store.read(&segment.index_key()).ok()?.as_deref())
-                .needed(feed, &held);
+            let needed =
+                DeliveryProgress::of(self.store.read(&segment.index_key()).ok()?.as_deref())
+                    .needed(feed, &held);
             ids.extend(
                 needed
                     .iter()

@@ -23,11 +23,11 @@ use ringfort_base::{checksum, codec, compressed, release};
 use ringfort_net::call::{self, Endpoint, EndpointError, RequestError};
 use ringfort_net::client::{BodyError, Response, Stream};
 use ringfort_proto::change_log::backlog::Item;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::delivery::{Answer, Delivery, Suspects};
 use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::change_log::pace::{BatchSizer, Load};
-use ringfort_proto::change_log::progress::Outcome;
+use ringfort_proto::change_log::progress::DeliveryOutcome;
 use ringfort_proto::change_log::sink::{self, Sink};
 use ringfort_proto::secret::Secret;
 use ringfort_runtime::outcomes;
@@ -336,7 +336,7 @@ impl Sender {
 
             self.record_error(&reply, suspect);
             service.record(ended.iter().map(|(event, outcome)| {
-                let reason = if *outcome == Outcome::Parked {
+                let reason = if *outcome == DeliveryOutcome::Parked {
                     Some(reply.why.as_str())
                 } else {
                     reply.refused.get(&event.item.1).map(String::as_str)
@@ -388,7 +388,7 @@ impl Sender {
         }
 
         let feeds = feeds_by_name(&service.control.state(), &self.name);
-        let render = |(item, change): (Item, Change)| {
+        let render = |(item, change): (Item, LoggedChange)| {
             let bucket = &feeds
                 .iter()
                 .find(|bucket_feed| bucket_feed.id == item.0)?

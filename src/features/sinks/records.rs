@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
-use ringfort_proto::change_log::change::Change;
+use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::EntryId;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
@@ -71,9 +71,9 @@ impl SinkService {
     /// read failed.
     pub(super) async fn with_records<T>(
         &self,
-        entries: Vec<(T, EntryId, Change)>,
+        entries: Vec<(T, EntryId, LoggedChange)>,
         bytes_max: usize,
-    ) -> (Vec<(T, Change)>, Vec<T>) {
+    ) -> (Vec<(T, LoggedChange)>, Vec<T>) {
         let mut maps = BTreeMap::new();
         let mut to_read = Vec::<(Bucket, IndexKey, Vec<Dot>)>::new();
         let mut keys = Vec::new();

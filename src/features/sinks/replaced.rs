@@ -10,7 +10,7 @@ use crate::kv_requests::forward_range;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::WallTime;
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
 use ringfort_runtime::error::NodeError;
@@ -26,7 +26,7 @@ impl SinkService {
         &self,
         bucket: &str,
         staging: BucketId,
-    ) -> Result<Vec<Change>, NodeError> {
+    ) -> Result<Vec<LoggedChange>, NodeError> {
         let view = self.control.view();
         let current = view.defined(bucket)?;
         let mut deletes = Vec::new();
@@ -69,7 +69,7 @@ impl SinkService {
 
             bytes += page
                 .keys()
-                .map(|key| key.len() + size_of::<Change>())
+                .map(|key| key.len() + size_of::<LoggedChange>())
                 .sum::<usize>();
             if bytes > DELETES_BYTES_MAX {
                 return Err(NodeError::Unsuitable("they are too many".to_owned()));
@@ -84,7 +84,7 @@ impl SinkService {
     pub async fn log_changes(
         &self,
         bucket: BucketId,
-        changes: Vec<Change>,
+        changes: Vec<LoggedChange>,
     ) -> Result<(), NodeError> {
         if changes.is_empty() {
             return Ok(());
@@ -104,7 +104,7 @@ impl SinkService {
 
 /// Returns the delete of a key, or `None` if the key has no value. Its version is just above the
 /// dropped one, so that any later write wins over it.
-fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<Change> {
+fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<LoggedChange> {
     object.live(logged_ms).next()?;
     let (Stamp(highest), dot) = object.top()?;
     let version = Sibling {
@@ -122,7 +122,7 @@ fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<
     } else {
         Vec::new()
     };
-    Some(Change {
+    Some(LoggedChange {
         key: Blob(key.to_vec().into()),
         version,
         replaces,

@@ -12,10 +12,10 @@ use crate::kv_requests::forward_range;
 use ringfort_base::time::WallTime;
 use ringfort_base::{codec, redact};
 use ringfort_kv::snapshot::Snapshot;
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::change_log::entry::{Addressees, ENTRY, Segment, Slot};
 use ringfort_proto::change_log::pace;
-use ringfort_proto::change_log::progress::{Outcome, Progress};
+use ringfort_proto::change_log::progress::{DeliveryOutcome, DeliveryProgress};
 use ringfort_proto::change_log::sink::{Document, SinkCommand};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::control::{Command, State};
@@ -31,7 +31,7 @@ const PAGE_ENTRIES: usize = 2000;
 pub struct SavedChange {
     pub sink: String,
     pub bucket: String,
-    /// [`Change::encode`] in base64.
+    /// [`LoggedChange::encode`] in base64.
     pub entry: String,
 }
 
@@ -47,7 +47,7 @@ pub struct Undelivered {
     /// The key after which the walk of the log continues, or `None` once it has ended.
     after: Option<Vec<u8>>,
     /// The walk's current hour and its progress.
-    progress: (Option<u64>, BTreeMap<Segment, Progress>),
+    progress: (Option<u64>, BTreeMap<Segment, DeliveryProgress>),
 }
 
 /// Returns the definitions of all sinks without their secrets. The link to a second site is not
@@ -82,7 +82,7 @@ pub fn walks(state: &State, snapshot: Option<&Arc<Snapshot>>) -> Vec<Undelivered
 }
 
 impl Undelivered {
-    fn saved(&self, change: &Change) -> SavedChange {
+    fn saved(&self, change: &LoggedChange) -> SavedChange {
         SavedChange {
             sink: self.sink.clone(),
             bucket: self.bucket_feed.bucket.clone(),
@@ -114,7 +114,7 @@ impl SinkService {
             return Ok(Some(
                 versions
                     .map(|version| {
-                        walk.saved(&Change::of_strong(
+                        walk.saved(&LoggedChange::of_strong(
                             key.user_key(),
                             version,
                             WallTime::now().as_millis(),
@@ -133,7 +133,8 @@ impl SinkService {
         let mut page = Vec::new();
         let mut bytes = 0;
         let collect = |key: &[u8], object: &Object| {
-            if let (Some(Slot::Entry(id)), Some(change)) = (Slot::of(*log, key), Change::of(object))
+            if let (Some(Slot::Entry(id)), Some(change)) =
+                (Slot::of(*log, key), LoggedChange::of(object))
             {
                 bytes += change.bytes();
                 page.push((id, change));
@@ -154,7 +155,7 @@ impl SinkService {
             .await?;
 
         let mut saved = Vec::new();
-        let no_progress = Progress::default();
+        let no_progress = DeliveryProgress::default();
 
         for (id, change) in page
             .into_iter()
@@ -171,7 +172,11 @@ impl SinkService {
 
             let progress = walk.progress.1.get(&id.segment).unwrap_or(&no_progress);
             if !progress
-                .lacking(*feed, Outcome::Dropped, &Tally::from_iter([id.number]))
+                .lacking(
+                    *feed,
+                    DeliveryOutcome::Dropped,
+                    &Tally::from_iter([id.number]),
+                )
                 .is_empty()
             {
                 saved.push(walk.saved(&change));
@@ -198,7 +203,7 @@ impl SinkService {
 
         let collect = |key: &[u8], object: &Object| {
             for version in Cell::of(Some(object)).state.outbox.0 {
-                let change = Change::of_strong(key, version, WallTime::now().as_millis());
+                let change = LoggedChange::of_strong(key, version, WallTime::now().as_millis());
                 bytes += change.bytes();
                 saved.push(walk.saved(&change));
             }
@@ -282,7 +287,7 @@ impl SinkService {
                 ))
             };
             let change = codec::from_base64(&entry)
-                .and_then(|bytes| Change::decode(&bytes))
+                .and_then(|bytes| LoggedChange::decode(&bytes))
                 .ok_or_else(unreadable)?;
             let feed = view
                 .state
@@ -297,7 +302,7 @@ impl SinkService {
                 .log_for(
                     (log, Addressees::Only(feed)),
                     id,
-                    Change {
+                    LoggedChange {
                         logged_ms: WallTime::now().as_millis(),
                         ..change
                     },

@@ -16,7 +16,7 @@ use ringfort_base::limits::OVERLAY_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::change_log::backlog::TAKEOVER_MS;
 use ringfort_proto::change_log::entry::{EntryId, Segment, Slot};
-use ringfort_proto::change_log::progress::Progress;
+use ringfort_proto::change_log::progress::DeliveryProgress;
 use ringfort_proto::kv::bucket::LOG_BIT;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -249,7 +249,7 @@ impl SinkService {
                 Ok(stored) => self
                     .backlog
                     .lock()
-                    .learn(segment, &Progress::of(stored.as_deref())),
+                    .learn(segment, &DeliveryProgress::of(stored.as_deref())),
                 Err(error) => {
                     tracing::debug!(%error, "the progress of a change log cannot be read here")
                 }
@@ -273,9 +273,11 @@ impl SinkService {
                 .as_ref()
                 .and_then(|object| object.top())
                 .map_or(0, |(stamp, _)| stamp.0 >> 16);
-            self.backlog
-                .lock()
-                .read(segment, &Progress::of(object.as_deref()), written_ms);
+            self.backlog.lock().read(
+                segment,
+                &DeliveryProgress::of(object.as_deref()),
+                written_ms,
+            );
             true
         };
         stream::iter(unread)
@@ -298,13 +300,13 @@ impl SinkService {
         self.save_all(unsaved).await
     }
 
-    pub(super) async fn save_all(&self, unsaved: Vec<(Segment, Progress)>) -> bool {
-        let save = |(segment, mut progress): (Segment, Progress)| async move {
+    pub(super) async fn save_all(&self, unsaved: Vec<(Segment, DeliveryProgress)>) -> bool {
+        let save = |(segment, mut progress): (Segment, DeliveryProgress)| async move {
             let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else {
                 return false;
             };
 
-            progress.merge(&Progress::of(stored.as_deref()));
+            progress.merge(&DeliveryProgress::of(stored.as_deref()));
             let replaced = stored
                 .map(|object| object.context.clone())
                 .unwrap_or_default();

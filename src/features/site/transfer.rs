@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use ringfort_proto::change_log::change::{Cause, Change};
+use ringfort_proto::change_log::change::{Cause, LoggedChange};
 use ringfort_proto::kv::map;
 
 use super::SiteService;
@@ -373,7 +373,7 @@ impl SiteService {
 
         let bucket = view.named(&changed_key.bucket)?;
         if let Some(top) = map::top(&foreign.object) {
-            let change = Change::of_record(
+            let change = LoggedChange::of_record(
                 changed_key.key.clone(),
                 top,
                 Cause::Site,

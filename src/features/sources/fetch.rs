@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::sources::run::Failure;
+use crate::sources::run::RunFailure;
 use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
 use ringfort_net::call::{self, Endpoint, EndpointError};
@@ -65,7 +65,7 @@ pub(super) struct FileFacts {
 }
 
 impl FileFacts {
-    fn add(&mut self, chunk: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, chunk: &[u8]) -> Result<(), RunFailure> {
         self.head
             .extend(chunk.iter().take(HEAD_BYTES - self.head.len()));
         self.last = chunk
@@ -90,9 +90,9 @@ impl FileFacts {
     }
 }
 
-fn check_size(bytes: u64) -> Result<(), Failure> {
+fn check_size(bytes: u64) -> Result<(), RunFailure> {
     if bytes > FILE_BYTES_MAX {
-        Err(Failure::new(
+        Err(RunFailure::new(
             ImportFailure::TooLarge,
             "compress it with gzip",
         ))
@@ -101,8 +101,8 @@ fn check_size(bytes: u64) -> Result<(), Failure> {
     }
 }
 
-fn unreachable(reason: impl ToString) -> Failure {
-    Failure::new(ImportFailure::Unreachable, reason)
+fn unreachable(reason: impl ToString) -> RunFailure {
+    RunFailure::new(ImportFailure::Unreachable, reason)
 }
 
 /// Fails unless this machine's configuration lets a source read from its URL or path.
@@ -139,7 +139,7 @@ pub(super) async fn fetch(
     etag: Option<&str>,
     settings: &Settings,
     disk: &DataDisk,
-) -> Result<Option<(File, FileFacts)>, Failure> {
+) -> Result<Option<(File, FileFacts)>, RunFailure> {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     let read = async move {
         if source.definition.origin().is_some() {
@@ -164,7 +164,7 @@ async fn request(
     source: &Source,
     etag: Option<&str>,
     settings: &Settings,
-) -> Result<Response, Failure> {
+) -> Result<Response, RunFailure> {
     let mut url = source.definition.from.clone();
     let mut endpoint = Endpoint::new(&url, &settings.may_call).map_err(unreachable)?;
     let mut secret = source.secret.as_ref().map(|secret| secret.reveal().trim());
@@ -177,7 +177,7 @@ async fn request(
         // The message quotes only the host of `Location`, because its path or query may be a
         // secret.
         let refused = |why: &str| {
-            Failure::new(
+            RunFailure::new(
                 ImportFailure::Denied,
                 format!("the server answers {}, but {why}", response.head.status),
             )
@@ -193,7 +193,7 @@ async fn request(
         endpoint = next;
     }
 
-    Err(Failure::new(
+    Err(RunFailure::new(
         ImportFailure::Denied,
         format!("the server redirects more than {REDIRECTS_MAX} times"),
     ))
@@ -212,12 +212,12 @@ async fn get(
     endpoint: &mut Endpoint,
     etag: Option<&str>,
     secret: Option<&str>,
-) -> Result<Response, Failure> {
+) -> Result<Response, RunFailure> {
     let stream = settings
         .calls
         .connect(endpoint)
         .await
-        .map_err(|error| Failure::public(ImportFailure::Unreachable, error.to_string()))?;
+        .map_err(|error| RunFailure::public(ImportFailure::Unreachable, error.to_string()))?;
 
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
@@ -239,7 +239,7 @@ async fn get(
     .await;
 
     response
-        .map_err(|_timed_out| Failure::public(ImportFailure::Unreachable, stalled()))?
+        .map_err(|_timed_out| RunFailure::public(ImportFailure::Unreachable, stalled()))?
         .map_err(unreachable)
 }
 
@@ -248,15 +248,15 @@ fn stalled() -> String {
 }
 
 /// Makes the failure for a status. It does not quote the body, which may repeat the secret.
-fn refusal(status: StatusCode) -> Failure {
+fn refusal(status: StatusCode) -> RunFailure {
     let message = format!("the server answers {status}");
     match status.as_u16() {
-        404 | 408 | 429 | 500.. => Failure::public(ImportFailure::Unreachable, message),
-        401 | 403 => Failure::public(
+        404 | 408 | 429 | 500.. => RunFailure::public(ImportFailure::Unreachable, message),
+        401 | 403 => RunFailure::public(
             ImportFailure::Denied,
             format!("{message}; check the source's secret"),
         ),
-        _ => Failure::public(ImportFailure::Denied, message),
+        _ => RunFailure::public(ImportFailure::Denied, message),
     }
 }
 
@@ -265,14 +265,14 @@ async fn download(
     etag: Option<&str>,
     settings: &Settings,
     sender: ChunkSender,
-) -> Result<Option<FileFacts>, Failure> {
+) -> Result<Option<FileFacts>, RunFailure> {
     let mut response = request(source, etag, settings).await?;
     match response.head.status {
         StatusCode::OK => {}
         StatusCode::NOT_MODIFIED if etag.is_some() => return Ok(None),
         status => {
             let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
-            return Err(Failure {
+            return Err(RunFailure {
                 retry_after,
                 ..refusal(status)
             });
@@ -280,7 +280,7 @@ async fn download(
     }
 
     if !response.is_delimited() {
-        return Err(Failure::new(
+        return Err(RunFailure::new(
             ImportFailure::NoLength,
             "let it send Content-Length or chunks",
         ));
@@ -311,7 +311,7 @@ async fn download(
     loop {
         let chunk = timeout(STALL_TIMEOUT, response.next_chunk()).await;
         let cut = |reason: &dyn std::fmt::Display| {
-            Failure::new(
+            RunFailure::new(
                 ImportFailure::CutOff,
                 format!("after {} bytes: {reason}", facts.bytes),
             )
@@ -326,20 +326,20 @@ async fn download(
     }
 }
 
-fn not_kept() -> Failure {
-    Failure::new(ImportFailure::NotReady, "the file cannot be kept")
+fn not_kept() -> RunFailure {
+    RunFailure::new(ImportFailure::NotReady, "the file cannot be kept")
 }
 
 /// Copies a local file, and fails if it changes meanwhile. This function blocks.
-fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, Failure> {
-    let failed = |error: io::Error| Failure {
+fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, RunFailure> {
+    let failed = |error: io::Error| RunFailure {
         summary: Some(format!("reading the file fails: {}", error.kind())),
         ..unreachable(format!("{}: {error}", path.display()))
     };
     let real = path.canonicalize().map_err(failed)?;
     if !real.starts_with(dir.canonicalize().map_err(failed)?) {
         let dir = dir.to_owned();
-        return Err(Failure::new(
+        return Err(RunFailure::new(
             ImportFailure::Unreadable,
             LocationError::Outside { dir },
         ));
@@ -354,7 +354,7 @@ fn copy(dir: &Path, path: &Path, sender: &ChunkSender) -> Result<FileFacts, Fail
         .map_err(failed)?;
     let before = file.metadata().map_err(failed)?;
     if !before.is_file() {
-        return Err(Failure::new(
+        return Err(RunFailure::new(
             ImportFailure::Unreadable,
             format!("{} is not a regular file", path.display()),
         ));

@@ -17,8 +17,8 @@ use ringfort_proto::kv::rows::Depth;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
-use ringfort_transfer::import::rows::Entry;
-use ringfort_transfer::import::storing::{ImportWriter, Progress};
+use ringfort_transfer::import::rows::ImportEntry;
+use ringfort_transfer::import::storing::{ImportWriter, ProgressReporter};
 use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 
 /// Walks the keys that a file lacks.
@@ -81,7 +81,7 @@ pub(super) async fn remove(
     lease: LeaseWatch,
 ) -> Result<u64, NodeError> {
     let (sender, mut progress_updates) = mpsc::channel(1);
-    let progress = Progress::new(sender, keys.len() as u64);
+    let progress = ProgressReporter::new(sender, keys.len() as u64);
     let report = ImportReport::default();
     let mut writer = ImportWriter::new(
         imports.keys.clone(),
@@ -95,7 +95,7 @@ pub(super) async fn remove(
         for key in keys {
             writer.import_entry(
                 0,
-                Entry {
+                ImportEntry {
                     key,
                     values: vec![Action::Delete],
                 },

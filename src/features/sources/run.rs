@@ -22,7 +22,7 @@ use ringfort_proto::sources::guard::{Comparison, ImportFailure};
 use ringfort_proto::sources::state::{
     Counts, Imported, Memory, Report, Run, Source, SourceCommand,
 };
-use ringfort_proto::tasks::ledger::{End, Outcome};
+use ringfort_proto::tasks::ledger::{End, LedgerOutcome};
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -36,7 +36,7 @@ use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile,
 /// The longest detail of a run. The control state keeps a detail with each run.
 const DETAIL_BYTES_MAX: usize = 500;
 
-pub(super) struct Failure {
+pub(super) struct RunFailure {
     pub(super) trouble: ImportFailure,
     /// The full error, which may quote the file.
     pub(super) detail: String,
@@ -46,7 +46,7 @@ pub(super) struct Failure {
     pub(super) retry_after: Duration,
 }
 
-impl Failure {
+impl RunFailure {
     pub(super) fn new(trouble: ImportFailure, detail: impl ToString) -> Self {
         Self {
             trouble,
@@ -70,8 +70,8 @@ impl Failure {
     }
 }
 
-/// This conversion is for errors before the first write. Later ones use [`Failure::interrupted`].
-impl From<NodeError> for Failure {
+/// This conversion is for errors before the first write. Later ones use [`RunFailure::interrupted`].
+impl From<NodeError> for RunFailure {
     fn from(error: NodeError) -> Self {
         Self::new(
             if matches!(error, NodeError::Unsuitable(_)) {
@@ -84,7 +84,7 @@ impl From<NodeError> for Failure {
     }
 }
 
-impl From<FileRefusal> for Failure {
+impl From<FileRefusal> for RunFailure {
     fn from(FileRefusal { error, summary }: FileRefusal) -> Self {
         Self {
             summary,
@@ -107,7 +107,7 @@ struct Attempt<'a> {
 
 impl Sources {
     /// Runs a try and reports its end. Returns `None` if the source has been removed.
-    pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
+    pub async fn run(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<LedgerOutcome> {
         let started_at = time::mono();
         let state = self.control.state();
         let (source, task) = state.source(name).ok()?;
@@ -229,7 +229,7 @@ impl Sources {
 }
 
 impl Attempt<'_> {
-    async fn import(&mut self, known: Option<&Imported>) -> Result<(), Failure> {
+    async fn import(&mut self, known: Option<&Imported>) -> Result<(), RunFailure> {
         let settings = Arc::clone(&self.sources.settings.borrow());
         let etag = known.and_then(|known| known.etag.as_deref());
         let fetched =
@@ -251,7 +251,7 @@ impl Attempt<'_> {
     }
 
     /// Updates the bucket to match a file, unless a check holds the file back for approval.
-    async fn apply_file(&mut self, file: File, facts: FileFacts) -> Result<(), Failure> {
+    async fn apply_file(&mut self, file: File, facts: FileFacts) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = facts.hash();
         let mut shape = shape(definition, &facts.head)?;
@@ -311,7 +311,7 @@ impl Attempt<'_> {
         if let Some(trouble) = objection
             && !trouble.stores_rows()
         {
-            return Err(Failure::public(trouble, row_summary));
+            return Err(RunFailure::public(trouble, row_summary));
         }
 
         self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
@@ -325,13 +325,13 @@ impl Attempt<'_> {
         self.memory.held = objection.map(|_| hash);
         if let Some(trouble) = objection {
             if trouble != ImportFailure::RejectedRows {
-                return Err(Failure::public(trouble, row_summary));
+                return Err(RunFailure::public(trouble, row_summary));
             }
 
             let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
-            return Err(Failure {
+            return Err(RunFailure {
                 summary,
-                ..Failure::new(trouble, &self.run.detail)
+                ..RunFailure::new(trouble, &self.run.detail)
             });
         }
 
@@ -339,11 +339,11 @@ impl Attempt<'_> {
         if comparison.vanished > last_page.len() as u64 {
             self.remove_vanished(&bucket, &keys)
                 .await
-                .map_err(Failure::interrupted)?;
+                .map_err(RunFailure::interrupted)?;
         } else if !last_page.is_empty() {
             self.remove(&bucket, last_page)
                 .await
-                .map_err(Failure::interrupted)?;
+                .map_err(RunFailure::interrupted)?;
         }
 
         self.memory.keys_before_hold = None;
@@ -419,7 +419,7 @@ impl Attempt<'_> {
         Ok((comparison, last_page))
     }
 
-    async fn store(&mut self, surveyed: SurveyedFile) -> Result<Bucket, Failure> {
+    async fn store(&mut self, surveyed: SurveyedFile) -> Result<Bucket, RunFailure> {
         let imports = &self.sources.imports;
         let name = &self.source.definition.bucket;
         let caller = Caller {
@@ -434,7 +434,7 @@ impl Attempt<'_> {
         let report = import
             .run_without_progress()
             .await
-            .map_err(Failure::interrupted)?;
+            .map_err(RunFailure::interrupted)?;
 
         self.columns = report.columns;
         self.run.counts = Counts {
@@ -480,12 +480,12 @@ async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     ringfort_runtime::worker::block_io(DOING, move || is_unicode_text(&file)).await
 }
 
-fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> {
+fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, RunFailure> {
     if compressed::gunzipped(head)
         .and_then(compressed::head)
         .is_ok_and(|plain| is_web_page(&plain))
     {
-        return Err(Failure::new(
+        return Err(RunFailure::new(
             ImportFailure::WebPage,
             "it may be a login page; check the URL and the secret",
         ));
@@ -499,7 +499,7 @@ fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> 
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,
         (None, Some(format)) => format,
         (None, None) => Format::from_content(head)
-            .map_err(|error| Failure::new(ImportFailure::Unreadable, error))?,
+            .map_err(|error| RunFailure::new(ImportFailure::Unreadable, error))?,
     };
     Ok(ParseOptions {
         format,

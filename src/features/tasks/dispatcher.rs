@@ -18,7 +18,7 @@ use ringfort_proto::control::Command;
 use ringfort_proto::refusal::Refused;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::definition::On;
-use ringfort_proto::tasks::scheduler::{Now, Scheduler, Step, TaskRequest, TaskResponse};
+use ringfort_proto::tasks::scheduler::{Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
 use ringfort_proto::tasks::state::{Leader, TaskCommand, Tasks};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -189,8 +189,8 @@ impl Dispatcher {
             let (command, then) = match self.schedule(wall_ms, |scheduler, tasks, now| {
                 scheduler.handle(tasks, request, now)
             }) {
-                Some(Step::Propose { command, then }) => (command, then),
-                Some(Step::Answer(response)) => return response,
+                Some(SchedulerStep::Propose { command, then }) => (command, then),
+                Some(SchedulerStep::Answer(response)) => return response,
                 None => return TaskResponse::NotReady,
             };
 

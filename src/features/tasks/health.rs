@@ -11,7 +11,7 @@ use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::tasks::definition::On;
 use ringfort_proto::tasks::health;
-use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_runtime::settings::calls::CallError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -120,9 +120,13 @@ impl Subsystem for TaskService {
                 };
 
                 let row = |run: RunView| {
-                    let outcome = [Outcome::Failed, Outcome::Unknown, Outcome::Missed]
-                        .into_iter()
-                        .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
+                    let outcome = [
+                        LedgerOutcome::Failed,
+                        LedgerOutcome::Unknown,
+                        LedgerOutcome::Missed,
+                    ]
+                    .into_iter()
+                    .find(|it| run.outcome == Some(RunOutcome::from_name(it.name())));
                     let failure = outcome
                         .and_then(|outcome| health::reason(&task.definition, outcome, &run.note));
                     json!({ "at": run.tick, "by": run.by, "verdict": run.result(), "tries": run.try_number, "took_ms": run.took_ms, "failure": failure })

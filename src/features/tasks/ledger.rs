@@ -19,9 +19,9 @@ use ringfort_kv::list::Range;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_proto::tasks::definition::On;
-use ringfort_proto::tasks::ledger::{BUCKET, Outcome, Row};
+use ringfort_proto::tasks::ledger::{BUCKET, LedgerOutcome, LedgerRow};
 use ringfort_proto::tasks::schedule::tick_text;
-use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Change, Task};
+use ringfort_proto::tasks::state::{CLOCK_STEP_MS_MAX, Task, TaskChange};
 use ringfort_runtime::error::NodeError;
 
 const COPY_EVERY: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ struct LedgerPage {
 
 impl TaskService {
     /// A row's position in its ledger, and the node's name if the task runs on each node.
-    fn position(&self, task: &Task, row: &Row) -> (String, Option<String>) {
+    fn position(&self, task: &Task, row: &LedgerRow) -> (String, Option<String>) {
         let identity = &self.cluster.who;
         match task.definition.on {
             On::One => (format!("{:016x}", row.number), None),
@@ -109,7 +109,7 @@ impl TaskService {
             let action = put_action("application/octet-stream", body);
             Box::pin(self.keys.put_internal(&view, bucket, &key, action)).await?;
             *copied = row.number;
-            if !matches!(row.end.outcome, Outcome::Ok | Outcome::Skipped) {
+            if !matches!(row.end.outcome, LedgerOutcome::Ok | LedgerOutcome::Skipped) {
                 // The note is left out, because logs leave the site in bundles and a program may
                 // respond with anything.
                 let tick = tick_text(row.ticks.first_ms);
@@ -126,7 +126,7 @@ impl TaskService {
         // Trim only when rows have piled up, so that one command removes several.
         if task.rows.all().len() >= 2 * LEDGER_ROWS_KEPT {
             dispatcher
-                .commit(Change::Trim { copied: *copied }.of(name))
+                .commit(TaskChange::Trim { copied: *copied }.of(name))
                 .await?;
         }
         Ok(())
@@ -214,7 +214,7 @@ impl TaskService {
                         let position = std::str::from_utf8(&listed.key)
                             .ok()?
                             .strip_prefix(&prefix)?;
-                        let (row, node) = Row::decode(&value?.0)?;
+                        let (row, node) = LedgerRow::decode(&value?.0)?;
                         Some((position.to_owned(), with_output(&row, node)))
                     }));
                 }
@@ -231,7 +231,7 @@ impl TaskService {
     }
 }
 
-fn with_output(row: &Row, node: Option<String>) -> RunView {
+fn with_output(row: &LedgerRow, node: Option<String>) -> RunView {
     RunView {
         output: row.end.note_and_output().1.map(str::to_owned),
         ..RunView::of_row(row, node)

@@ -18,7 +18,7 @@ use ringfort_base::limits::{
 use ringfort_base::time;
 use ringfort_net::call::EndpointError;
 use ringfort_proto::tasks::definition::{Definition, On};
-use ringfort_proto::tasks::ledger::Outcome;
+use ringfort_proto::tasks::ledger::LedgerOutcome;
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::{Lease, over_limit};
 use ringfort_proto::tasks::state::Tasks;
@@ -142,8 +142,8 @@ impl TaskService {
             // After a failure this node backs off, so that the next try goes to another machine's
             // program.
             pause = match outcome {
-                None | Some(Outcome::Ok) => Duration::ZERO,
-                Some(Outcome::Missed) => {
+                None | Some(LedgerOutcome::Ok) => Duration::ZERO,
+                Some(LedgerOutcome::Missed) => {
                     (pause * 2).clamp(HEARTBEAT_INTERVAL, TASK_REFUSED_PAUSE_MAX)
                 }
                 Some(_) => {
@@ -186,13 +186,18 @@ impl TaskService {
         }
     }
 
-    async fn run_try(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<Outcome> {
+    async fn run_try(&self, name: &str, lease: Lease, watch: LeaseWatch) -> Option<LedgerOutcome> {
         let Ok(_calling) = self.calls.try_read() else {
             return self
-                .end_try(name, lease.fence, Outcome::Missed, "its machine stopped")
+                .end_try(
+                    name,
+                    lease.fence,
+                    LedgerOutcome::Missed,
+                    "its machine stopped",
+                )
                 .await
                 .ok()
-                .map(|()| Outcome::Missed);
+                .map(|()| LedgerOutcome::Missed);
         };
 
         // Wait for the try's fence, so that the definition is at least as new as the try.
@@ -229,8 +234,8 @@ impl TaskService {
         } else {
             timeout(limit, self.call(name, &definition, lease)).await
         };
-        let (outcome, note) =
-            called.unwrap_or_else(|_timed_out| (Outcome::Unknown, over_limit(definition.limit_ms)));
+        let (outcome, note) = called
+            .unwrap_or_else(|_timed_out| (LedgerOutcome::Unknown, over_limit(definition.limit_ms)));
 
         loop {
             match self.end_try(name, lease.fence, outcome, &note).await {
@@ -249,19 +254,24 @@ impl TaskService {
         }
     }
 
-    async fn call_app(&self, job: AppJob<'_>) -> (Outcome, String) {
+    async fn call_app(&self, job: AppJob<'_>) -> (LedgerOutcome, String) {
         match self.app.run_job(job).await {
-            Ok(note) => (Outcome::Ok, note),
+            Ok(note) => (LedgerOutcome::Ok, note),
             Err(JobError::NotBegun(why)) => (
-                Outcome::Missed,
+                LedgerOutcome::Missed,
                 format!("on {}, {why}", self.cluster.who.name),
             ),
-            Err(JobError::Failed(why)) => (Outcome::Failed, why.to_owned()),
-            Err(JobError::Unknown(why)) => (Outcome::Unknown, why.to_owned()),
+            Err(JobError::Failed(why)) => (LedgerOutcome::Failed, why.to_owned()),
+            Err(JobError::Unknown(why)) => (LedgerOutcome::Unknown, why.to_owned()),
         }
     }
 
-    async fn call(&self, name: &str, definition: &Definition, lease: Lease) -> (Outcome, String) {
+    async fn call(
+        &self,
+        name: &str,
+        definition: &Definition,
+        lease: Lease,
+    ) -> (LedgerOutcome, String) {
         let started_at = time::mono();
         let connect = async {
             let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
@@ -280,7 +290,7 @@ impl TaskService {
             Ok(connected) => connected,
             Err(reason) => {
                 return (
-                    Outcome::Missed,
+                    LedgerOutcome::Missed,
                     format!(
                         "{} did not reach the program: {reason}",
                         self.cluster.who.name
@@ -301,7 +311,7 @@ impl TaskService {
             Ok(response) => response,
             Err(error) => {
                 let reason = format!("the program sent no complete response: {error}");
-                return (Outcome::Unknown, reason);
+                return (LedgerOutcome::Unknown, reason);
             }
         };
 
@@ -311,7 +321,7 @@ impl TaskService {
         }
 
         if status.is_success() {
-            return (Outcome::Ok, text);
+            return (LedgerOutcome::Ok, text);
         }
 
         // The try stays open during the pause, so no machine begins another. It must still end
@@ -327,7 +337,7 @@ impl TaskService {
         .await;
 
         (
-            Outcome::Failed,
+            LedgerOutcome::Failed,
             if text.is_empty() {
                 status.to_string()
             } else {

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
-use super::event::Change;
+use super::event::KeyChange;
 use super::{WatchedBucket, Watches};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -20,7 +20,7 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::partition;
 use ringfort_proto::watch::feed::{Cursor, Page};
-use ringfort_proto::watch::tracker::{Effect, TICK_MS, Tracker};
+use ringfort_proto::watch::tracker::{TICK_MS, Tracker, TrackerEffect};
 use ringfort_runtime::cluster::transport::Waiting;
 use ringfort_runtime::error::NodeError;
 
@@ -117,7 +117,7 @@ impl Driver {
         }
 
         while let Some(effect) = self.tracker.poll_effect(SteadyTime::now().as_millis()) {
-            let Effect::Read { key, reporter } = effect else {
+            let TrackerEffect::Read { key, reporter } = effect else {
                 self.reset();
                 continue;
             };
@@ -174,7 +174,7 @@ impl Driver {
                     now_ms,
                 );
                 if is_new && clients.audience.is_watched(&key.0) {
-                    let change = Change::new(key.0.to_vec(), found.as_deref());
+                    let change = KeyChange::new(key.0.to_vec(), found.as_deref());
                     clients.publish(&key.0, change, now_ms);
                     self.watches.events.fetch_add(1, Ordering::Relaxed);
                 }

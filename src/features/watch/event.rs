@@ -14,7 +14,7 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 /// The state of a key after one change or several.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct KeyChange {
     pub key: Vec<u8>,
     /// The key's ETag, or `None` if it has no value.
     pub etag: Option<String>,
@@ -58,7 +58,7 @@ pub struct ChangeEvent<'c> {
     pub value_b64: Option<String>,
 }
 
-impl Change {
+impl KeyChange {
     pub(super) fn new(key: Vec<u8>, object: Option<&Object>) -> Self {
         let now_ms = WallTime::now().as_millis();
         let live: Vec<_> = object

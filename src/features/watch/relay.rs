@@ -3,13 +3,13 @@
 use std::sync::atomic::Ordering;
 
 use super::Watches;
-use super::event::Change;
+use super::event::KeyChange;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 
 impl Watches {
     /// Notifies this node's watchers of a key, if it has any.
-    pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> Change) {
+    pub fn announce(&self, bucket: BucketId, key: &[u8], change: impl FnOnce() -> KeyChange) {
         let Some(watched) = self.buckets.lock().get(&bucket).cloned() else {
             return;
         };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::event::Change;
+use super::event::KeyChange;
 use super::{Clients, WatchedBucket, Watches};
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
@@ -41,7 +41,7 @@ impl fmt::Display for EventId {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    Change(Arc<Change>),
+    Change(Arc<KeyChange>),
     /// Any key may have changed.
     Reset,
 }

@@ -12,7 +12,9 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::wire::WireKey;
-use ringfort_proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why};
+use ringfort_proto::message::{
+    Ended, ForwardFailure, Forwarded, Request, Response, ResponseFrame, Why,
+};
 use ringfort_runtime::cluster::Forwarding;
 use ringfort_runtime::cluster::transport::{Lane, NotAnswered, Waiting};
 use ringfort_runtime::control::view::View;
@@ -101,19 +103,19 @@ struct ForwardAttempt<'r> {
     /// The highest view index of an owner that refused the write as stale.
     newest_view: u64,
     /// The latest failure that an owner reported.
-    failure: Option<Failure>,
+    failure: Option<ForwardFailure>,
 }
 
 /// A failure that every owner would report ends the write. After a failure that is local to one
 /// owner, the core tries the next owner.
-fn input_for_failure(failure: &Failure) -> forward::Input {
+fn input_for_failure(failure: &ForwardFailure) -> forward::Input {
     match failure {
-        Failure::Refused(_) | Failure::TooLarge { .. } => forward::Input::Failed,
-        Failure::Busy
-        | Failure::LogFull
-        | Failure::DiskFull { .. }
-        | Failure::Corrupt(_)
-        | Failure::NoQuorum { .. } => forward::Input::Undone,
+        ForwardFailure::Refused(_) | ForwardFailure::TooLarge { .. } => forward::Input::Failed,
+        ForwardFailure::Busy
+        | ForwardFailure::LogFull
+        | ForwardFailure::DiskFull { .. }
+        | ForwardFailure::Corrupt(_)
+        | ForwardFailure::NoQuorum { .. } => forward::Input::Undone,
     }
 }
 
@@ -128,13 +130,13 @@ impl ForwardAttempt<'_> {
         loop {
             while let Some(effect) = self.core.poll_effect() {
                 match effect {
-                    forward::Effect::Ask(to) => self.send(to),
-                    forward::Effect::GiveUp { perhaps_done: true } => {
+                    forward::ForwardEffect::Ask(to) => self.send(to),
+                    forward::ForwardEffect::GiveUp { perhaps_done: true } => {
                         return Ok(AttemptResult::Finished(Err(NodeError::OutcomeUnknown {
                             acked_by: Vec::new(),
                         })));
                     }
-                    forward::Effect::GiveUp {
+                    forward::ForwardEffect::GiveUp {
                         perhaps_done: false,
                     } => {
                         return Ok(match self.failure.take() {
@@ -241,15 +243,15 @@ mod tests {
     use super::input_for_failure;
     use ringfort_proto::kv::forward::Input;
     use ringfort_proto::kv::object::apply::Refusal;
-    use ringfort_proto::message::Failure;
+    use ringfort_proto::message::ForwardFailure;
 
     #[test]
     fn an_owner_with_trouble_of_its_own_is_not_the_last_that_is_asked() {
         let own = [
-            Failure::Busy,
-            Failure::DiskFull { reserve_mib: 1 },
-            Failure::Corrupt(String::new()),
-            Failure::NoQuorum {
+            ForwardFailure::Busy,
+            ForwardFailure::DiskFull { reserve_mib: 1 },
+            ForwardFailure::Corrupt(String::new()),
+            ForwardFailure::NoQuorum {
                 answered: 0,
                 need: 2,
             },
@@ -259,11 +261,11 @@ mod tests {
                 .all(|failure| input_for_failure(failure) == Input::Undone)
         );
         assert_eq!(
-            input_for_failure(&Failure::Refused(Refusal::ConditionFailed)),
+            input_for_failure(&ForwardFailure::Refused(Refusal::ConditionFailed)),
             Input::Failed
         );
         assert_eq!(
-            input_for_failure(&Failure::TooLarge { len: 9 }),
+            input_for_failure(&ForwardFailure::TooLarge { len: 9 }),
             Input::Failed
         );
     }

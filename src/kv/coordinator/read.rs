@@ -265,34 +265,34 @@ impl CoordinatedRead {
         let me = kv.me();
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                read::Effect::Answer(answer) => self.end(ReadResult::Answer(answer)),
-                read::Effect::Refresh => {
+                read::ReadEffect::Answer(answer) => self.end(ReadResult::Answer(answer)),
+                read::ReadEffect::Refresh => {
                     self.end(ReadResult::Stale {
                         view: self.newest_view,
                     });
                     // This closes the core, which must repair nothing under outdated rules.
                     self.core.handle_timeout(SteadyTime::now().as_millis());
                 }
-                read::Effect::AskObject { to } if to == me => {
+                read::ReadEffect::AskObject { to } if to == me => {
                     self.read_locally(kv, read::Input::Object)
                 }
-                read::Effect::AskObject { to } => self.send(
+                read::ReadEffect::AskObject { to } => self.send(
                     kv,
                     to,
                     Request::Object {
                         key: WireKey::from(&self.key),
                     },
                 ),
-                read::Effect::AskDigest { to } if to == me => {
+                read::ReadEffect::AskDigest { to } if to == me => {
                     self.read_locally(kv, |object| {
                         read::Input::Digest(object.map(|object| object.context.clone()))
                     });
                 }
-                read::Effect::AskDigest { to } => self.digest_owners.push(to),
-                read::Effect::WriteBack { to, object, round } if to == me => {
+                read::ReadEffect::AskDigest { to } => self.digest_owners.push(to),
+                read::ReadEffect::WriteBack { to, object, round } if to == me => {
                     self.merge_locally(kv, &object, round)
                 }
-                read::Effect::WriteBack { to, object, round } => {
+                read::ReadEffect::WriteBack { to, object, round } => {
                     let object = Sealed::of(&self.key, &object);
                     self.send(
                         kv,

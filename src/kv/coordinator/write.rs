@@ -454,11 +454,11 @@ impl CoordinatedWrite {
         let mut next = self.core.poll_effect();
         while let Some(effect) = next {
             match effect {
-                write::Effect::Send { to, object, round } => {
+                write::WriteEffect::Send { to, object, round } => {
                     // Collect all owners that get this object, so that it is encoded only once.
                     let mut owners = Owners::from([to]);
                     next = self.core.poll_effect();
-                    while let Some(write::Effect::Send {
+                    while let Some(write::WriteEffect::Send {
                         to,
                         object: next_object,
                         ..
@@ -471,18 +471,18 @@ impl CoordinatedWrite {
                     emit(self.send_step(owners, &object, round));
                     continue;
                 }
-                write::Effect::Hint { to } => {
+                write::WriteEffect::Hint { to } => {
                     if let Some(entry) = &self.version.entry {
                         kv.0.cluster.missed(to, &entry.key);
                     }
                     kv.0.cluster.missed(to, &self.request.key);
                 }
-                write::Effect::Remint { above } => self.remint(kv, above),
-                write::Effect::Refresh => emit(WriteStep::WaitForView {
+                write::WriteEffect::Remint { above } => self.remint(kv, above),
+                write::WriteEffect::Refresh => emit(WriteStep::WaitForView {
                     view: self.newest_view,
                     deadline: self.request.deadline,
                 }),
-                write::Effect::Answer(answer) => self.respond(kv, answer),
+                write::WriteEffect::Answer(answer) => self.respond(kv, answer),
             }
             next = self.core.poll_effect();
         }

@@ -14,7 +14,7 @@ use ringfort_base::limits::{KEY_BYTES_MAX, ROWS_MAX};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
-use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way, end_of};
+use ringfort_proto::kv::rows::{Depth, KeyedObject, Partitions, RowsRequest, Way, WireRow, end_of};
 use ringfort_proto::message::{Response, Why};
 use ringfort_runtime::control::view::View;
 use ringfort_runtime::error::NodeError;
@@ -45,7 +45,7 @@ pub struct ScanSpec {
 }
 
 pub struct ScanBatch {
-    pub entries: Vec<Entry>,
+    pub entries: Vec<KeyedObject>,
     /// Whether more entries follow.
     pub more: bool,
 }
@@ -63,7 +63,7 @@ pub struct LocalScan {
     heap: BinaryHeap<Head>,
     is_open: bool,
     /// An entry that did not fit into the last batch.
-    leftover: Option<Entry>,
+    leftover: Option<KeyedObject>,
     /// The partitions that cannot be read.
     pub unreadable: Partitions,
     /// The error of the first partition that could not be read.
@@ -96,7 +96,7 @@ impl PartialOrd for Head {
 struct PartitionCursor {
     partition: PartitionId,
     /// The fetched entries. The flag is true if an entry already has the requested depth.
-    ready: VecDeque<(Entry, bool)>,
+    ready: VecDeque<(KeyedObject, bool)>,
     after: Vec<u8>,
     more: bool,
 }
@@ -190,7 +190,7 @@ impl LocalScan {
     }
 
     /// Returns the next entry, or `None` at the end and if an entry cannot be read.
-    fn next(&mut self) -> Option<Entry> {
+    fn next(&mut self) -> Option<KeyedObject> {
         loop {
             let Head { source_index, .. } = self.heap.pop()?;
             let (brief, is_complete) = self.sources.get_mut(source_index)?.ready.pop_front()?;
@@ -200,7 +200,7 @@ impl LocalScan {
             }
 
             match self.read(&brief.key) {
-                Ok(Some(object)) => return Some(Entry::whole(brief.key, object)),
+                Ok(Some(object)) => return Some(KeyedObject::whole(brief.key, object)),
                 // The key is gone because the partition has moved. The caller detects that
                 // afterwards.
                 Ok(None) => {}
@@ -298,9 +298,9 @@ impl PartitionCursor {
 
             key.clone_into(after);
             let entry = if spec.depth == Depth::Whole && object.approx_size() <= share {
-                (Entry::whole(index_key.clone(), object), true)
+                (KeyedObject::whole(index_key.clone(), object), true)
             } else {
-                let brief = Entry::brief(index_key.clone(), object, spec.kind);
+                let brief = KeyedObject::brief(index_key.clone(), object, spec.kind);
                 (brief, spec.depth == Depth::Brief)
             };
             ready.push_back(entry);
@@ -431,7 +431,10 @@ impl Keys {
             let _permit = permit;
             let ScanBatch { entries, more } = local_scan.next_batch(limit);
             if local_scan.unreadable.is_empty() {
-                let rows = entries.iter().map(|entry| Row::of(entry, depth)).collect();
+                let rows = entries
+                    .iter()
+                    .map(|entry| WireRow::of(entry, depth))
+                    .collect();
                 return Ok(Response::Rows {
                     rows,
                     more,

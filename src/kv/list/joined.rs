@@ -8,7 +8,7 @@ use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map;
-use ringfort_proto::kv::rows::{Depth, Entry, Way};
+use ringfort_proto::kv::rows::{Depth, KeyedObject, Way};
 
 use super::Range;
 use super::walk::{Ready, Walk};
@@ -62,7 +62,7 @@ impl Side {
     }
 
     /// Takes the next entry if it has this key.
-    fn take(&mut self, key: &[u8]) -> Option<Box<Entry>> {
+    fn take(&mut self, key: &[u8]) -> Option<Box<KeyedObject>> {
         if self.key() != Some(key) {
             return None;
         }
@@ -177,7 +177,7 @@ impl Joined {
         let [merged, strong] = parts
             .each_ref()
             .map(|part| part.as_ref().map(|entry| &entry.object));
-        Ready::Entry(Box::new(Entry::whole(
+        Ready::Entry(Box::new(KeyedObject::whole(
             key.clone(),
             map::joined(merged, strong, names, WallTime::now().as_millis()),
         )))

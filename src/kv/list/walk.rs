@@ -24,7 +24,7 @@ use ringfort_proto::kv::partition;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{
-    Depth, Entry, Partitions, RowMerger, RowsRequest, Step, TooFew, Way,
+    Depth, KeyedObject, Partitions, RowMerger, RowsRequest, RowsStep, TooFew, Way,
 };
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{
@@ -56,7 +56,7 @@ pub struct Walk {
     limit: usize,
     attempt: Option<WalkAttempt>,
     /// The next rows of a strong bucket, with their doubts resolved.
-    settled: VecDeque<Entry>,
+    settled: VecDeque<KeyedObject>,
     /// The partitions that each node could not list.
     unreadable: BTreeMap<NodeId, Partitions>,
     /// This node's own error, if it could not list some partitions.
@@ -77,7 +77,7 @@ struct WalkAttempt {
 
 /// The next result of a walk.
 pub enum Ready {
-    Entry(Box<Entry>),
+    Entry(Box<KeyedObject>),
     /// The caller must call [`Walk::fill`] first.
     NeedsFill,
     End,
@@ -85,7 +85,7 @@ pub enum Ready {
 
 enum OwnerRows {
     /// The owner's next rows, and whether more follow.
-    Rows(Vec<Entry>, bool),
+    Rows(Vec<KeyedObject>, bool),
     /// The owner cannot list these partitions. The error is set only for this node.
     Unreadable(Partitions, Option<NodeError>),
     /// The owner has a newer layout. The number is the index of its view.
@@ -190,17 +190,17 @@ impl Walk {
         };
 
         let step = match self.settled.pop_front() {
-            Some(entry) => Step::Entry(Box::new(entry)),
+            Some(entry) => RowsStep::Entry(Box::new(entry)),
             None => attempt.merging.step(),
         };
         match step {
-            Step::Entry(entry) => {
+            RowsStep::Entry(entry) => {
                 self.range.after.clear();
                 self.range.after.extend_from_slice(entry.key());
                 Ready::Entry(entry)
             }
-            Step::NeedsRows => Ready::NeedsFill,
-            Step::End => Ready::End,
+            RowsStep::NeedsRows => Ready::NeedsFill,
+            RowsStep::End => Ready::End,
         }
     }
 
@@ -261,9 +261,9 @@ impl Walk {
 
     /// Takes all rows of a strong bucket that are complete, and reads those again whose value may
     /// not be the chosen one.
-    async fn settle(&self, attempt: &mut WalkAttempt) -> Result<Vec<Entry>, NodeError> {
+    async fn settle(&self, attempt: &mut WalkAttempt) -> Result<Vec<KeyedObject>, NodeError> {
         let mut entries = Vec::new();
-        while let Step::Entry(mut entry) = attempt.merging.step() {
+        while let RowsStep::Entry(mut entry) = attempt.merging.step() {
             // While a partition moves, a value needs a majority of both its old and its new owners,
             // and a list reads only one of these sets.
             entry.is_doubtful |= attempt
@@ -275,7 +275,7 @@ impl Walk {
             entries.push(*entry);
         }
 
-        let mut doubtful: Vec<&mut Entry> = entries
+        let mut doubtful: Vec<&mut KeyedObject> = entries
             .iter_mut()
             .filter(|entry| entry.is_doubtful)
             .collect();
@@ -285,8 +285,8 @@ impl Walk {
                 let key = entry.key.clone();
                 let object = object.map(cell::plain).unwrap_or_default();
                 **entry = match self.depth {
-                    Depth::Brief => Entry::brief(key, object, attempt.kind),
-                    Depth::Whole => Entry::whole(key, object),
+                    Depth::Brief => KeyedObject::brief(key, object, attempt.kind),
+                    Depth::Whole => KeyedObject::whole(key, object),
                 };
             }
         }
@@ -488,7 +488,7 @@ impl Walk {
                         },
                     ..
                 }) if without.is_empty() => {
-                    let entries: Option<Vec<Entry>> =
+                    let entries: Option<Vec<KeyedObject>> =
                         rows.into_iter().map(|row| row.open(bucket)).collect();
                     entries.map(|entries| OwnerRows::Rows(entries, more))
                 }

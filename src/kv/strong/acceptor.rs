@@ -7,7 +7,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::paxos::wire::{Answer, Step, StrongRequest};
+use ringfort_proto::paxos::wire::{Answer, PaxosStep, StrongRequest};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::control::view::View;
@@ -130,7 +130,7 @@ impl Acceptor {
         }
 
         let voted = match step {
-            Step::Read { known } => self.store.read(&key).map(|held| {
+            PaxosStep::Read { known } => self.store.read(&key).map(|held| {
                 let is_known = known.is_some() && cell::settled(held.as_deref()) == known;
                 let answer = if is_known {
                     Answer::HoldsKnown
@@ -139,7 +139,7 @@ impl Acceptor {
                 };
                 (None, answer)
             }),
-            Step::Prepare { ballot, known } => self.store.vote(&key, floor, |held, next| {
+            PaxosStep::Prepare { ballot, known } => self.store.vote(&key, floor, |held, next| {
                 match cell::promise(held, ballot, next.above) {
                     Ok(object) => {
                         let (promised, accepted) = cell::ballots(Some(&object));
@@ -160,7 +160,7 @@ impl Acceptor {
                     Err(stamp) => Decision::Leave(Answer::Rejected(stamp)),
                 }
             }),
-            Step::Accept(proposal) => {
+            PaxosStep::Accept(proposal) => {
                 self.store
                     .vote(&key, floor, |held, _| match cell::accept(held, &proposal) {
                         Ok(()) => Decision::Store(Arc::new(proposal), Answer::Accepted),

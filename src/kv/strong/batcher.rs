@@ -20,7 +20,7 @@ use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_proto::paxos::wire::{Answer, Step, StrongRequest};
+use ringfort_proto::paxos::wire::{Answer, PaxosStep, StrongRequest};
 use ringfort_runtime::cluster::transport::{Lane, Waiting};
 use ringfort_runtime::worker;
 
@@ -90,7 +90,7 @@ impl VoteBatcher {
     /// Sends a request in the next batch. Each owner's [`VoteReply`] arrives on `request.reply_to`
     /// within [`ANSWER_BUDGET`].
     pub(super) fn send(&self, request: VoteRequest) {
-        let is_read = matches!(request.body.step, Step::Read { .. });
+        let is_read = matches!(request.body.step, PaxosStep::Read { .. });
         let batcher = if is_read { &self.reads } else { &self.votes };
         let Some(claim) = batcher.push(request) else {
             return;
@@ -171,14 +171,14 @@ async fn deliver(
             if from != me
                 && matches!(
                     (&request.body.step, &vote),
-                    (Step::Accept(_), OwnerVote::Failed | OwnerVote::Silent)
+                    (PaxosStep::Accept(_), OwnerVote::Failed | OwnerVote::Silent)
                 )
                 && let Some(key) = request.body.key.get()
             {
                 acceptor.cluster.missed(from, &key);
             }
 
-            if let (OwnerVote::Rejected(_), Step::Accept(_), Some(promises)) =
+            if let (OwnerVote::Rejected(_), PaxosStep::Accept(_), Some(promises)) =
                 (&vote, &request.body.step, promises)
                 && let Some(key) = request.body.key.get()
             {

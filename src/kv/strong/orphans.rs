@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{CHECK_INTERVAL, Strong};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::queue::step::Step;
+use ringfort_proto::queue::step::QueueStep;
 use ringfort_runtime::worker;
 
 /// How long a release waits for a majority. After that, only the end of the lease frees the job.
@@ -15,7 +15,7 @@ const RETRY_BUDGET: Duration = Duration::from_secs(600);
 
 /// Proposes the release in the background. If the take has had no effect, the release changes
 /// nothing, but keeps the take from having one later.
-pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
+pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: QueueStep) {
     let strong = Arc::clone(strong);
     let key = key.clone();
     worker::spawn("orphaned job", async move {

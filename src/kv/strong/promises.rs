@@ -24,7 +24,7 @@ pub(super) struct CachedPromise {
     pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
 }
 
-enum Entry {
+enum PromiseEntry {
     Held(CachedPromise),
     /// A proposal is using the promise. The entry stays, so that the cache knows which keys are
     /// used often.
@@ -36,18 +36,20 @@ enum Entry {
 #[derive(Clone)]
 struct EntryWeighter;
 
-impl Weighter<IndexKey, Entry> for EntryWeighter {
-    fn weight(&self, key: &IndexKey, entry: &Entry) -> u64 {
+impl Weighter<IndexKey, PromiseEntry> for EntryWeighter {
+    fn weight(&self, key: &IndexKey, entry: &PromiseEntry) -> u64 {
         let cell_bytes = match entry {
-            Entry::Held(cached) => cached.cell.as_ref().map_or(0, |(cell, _)| cell.capacity()),
-            Entry::Taken | Entry::Revoked => 0,
+            PromiseEntry::Held(cached) => {
+                cached.cell.as_ref().map_or(0, |(cell, _)| cell.capacity())
+            }
+            PromiseEntry::Taken | PromiseEntry::Revoked => 0,
         };
         (ENTRY_BYTES + key.as_bytes().len() + cell_bytes) as u64
     }
 }
 
 pub(super) struct Promises {
-    cache: Mutex<Cache<IndexKey, Entry, EntryWeighter>>,
+    cache: Mutex<Cache<IndexKey, PromiseEntry, EntryWeighter>>,
     failing_voters: Mutex<Owners>,
 }
 
@@ -62,17 +64,17 @@ impl Promises {
 
     /// Takes the key's promise for one proposal. This also clears a revocation.
     pub(super) fn take(&self, key: &IndexKey) -> Option<CachedPromise> {
-        match std::mem::replace(&mut *self.cache.lock().get_mut(key)?, Entry::Taken) {
-            Entry::Held(cached) => Some(cached),
-            Entry::Taken | Entry::Revoked => None,
+        match std::mem::replace(&mut *self.cache.lock().get_mut(key)?, PromiseEntry::Taken) {
+            PromiseEntry::Held(cached) => Some(cached),
+            PromiseEntry::Taken | PromiseEntry::Revoked => None,
         }
     }
 
     /// Caches a promise, unless the key's promise was revoked since it was last taken.
     pub(super) fn insert(&self, key: &IndexKey, cached: CachedPromise) {
         let mut cache = self.cache.lock();
-        if !matches!(cache.peek(key), Some(Entry::Revoked)) {
-            cache.insert(key.clone(), Entry::Held(cached));
+        if !matches!(cache.peek(key), Some(PromiseEntry::Revoked)) {
+            cache.insert(key.clone(), PromiseEntry::Held(cached));
         }
     }
 
@@ -80,14 +82,14 @@ impl Promises {
     /// higher ballot. The majority may go on accepting, but that owner would miss every write until
     /// a first round raises the ballot.
     pub(super) fn revoke(&self, key: IndexKey) {
-        self.cache.lock().insert(key, Entry::Revoked);
+        self.cache.lock().insert(key, PromiseEntry::Revoked);
     }
 
     /// Whether a proposal has used the key's promise, and has not left a new one.
     pub(super) fn is_spent(&self, key: &IndexKey) -> bool {
         matches!(
             self.cache.lock().peek(key),
-            Some(Entry::Taken | Entry::Revoked)
+            Some(PromiseEntry::Taken | PromiseEntry::Revoked)
         )
     }
 

@@ -27,8 +27,8 @@ use ringfort_proto::kv::wire::WireKey;
 use ringfort_proto::paxos::Rules;
 use ringfort_proto::paxos::operation::{OpRetention, ProposalContext, Request};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
-use ringfort_proto::paxos::wire::{Decided, Step, StrongRequest};
+use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, Proposer, ProposerEffect, Start};
+use ringfort_proto::paxos::wire::{Decided, PaxosStep, StrongRequest};
 use ringfort_proto::queue;
 use ringfort_runtime::worker;
 
@@ -455,25 +455,29 @@ impl KeyQueue {
     fn perform(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                Effect::Start => self.needs_start = true,
-                Effect::Prepare { to, ballot } => {
+                ProposerEffect::Start => self.needs_start = true,
+                ProposerEffect::Prepare { to, ballot } => {
                     count(&self.strong.counts.prepares);
                     let known = self
                         .proposal
                         .known
                         .as_deref()
                         .map(|own| cell::ballots(Some(own)).1);
-                    self.send(to, ballot, Step::Prepare { ballot, known });
+                    self.send(to, ballot, PaxosStep::Prepare { ballot, known });
                 }
-                Effect::Accept {
+                ProposerEffect::Accept {
                     to,
                     ballot,
                     proposal,
                 } => {
                     self.proposal.promise = self.promise_for(&to, ballot, &proposal);
-                    self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)));
+                    self.send(
+                        to,
+                        ballot,
+                        PaxosStep::Accept(Arc::unwrap_or_clone(proposal)),
+                    );
                 }
-                Effect::Chosen(ballot) => {
+                ProposerEffect::Chosen(ballot) => {
                     match self
                         .proposal
                         .promise
@@ -483,7 +487,7 @@ impl KeyQueue {
                         None => self.strong.promises.remove(&self.key),
                     }
                 }
-                Effect::HandOver {
+                ProposerEffect::HandOver {
                     ticket,
                     request,
                     deadline_ms,
@@ -491,12 +495,12 @@ impl KeyQueue {
                     self.strong.mark_contended(&self.key);
                     self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));
                 }
-                Effect::End(ticket, end) => self.end(ticket, end),
+                ProposerEffect::End(ticket, end) => self.end(ticket, end),
             }
         }
     }
 
-    fn send(&mut self, to: Owners, ballot: Ballot, step: Step) {
+    fn send(&mut self, to: Owners, ballot: Ballot, step: PaxosStep) {
         self.proposal.ballot = Some(ballot);
         let ProposalState { epoch, floor, .. } = self.proposal;
 

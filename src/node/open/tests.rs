@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::open;
 use crate::options::NodeOptions;
 use ringfort_diagnostics::doctor::offline::CheckStep;
-use ringfort_diagnostics::doctor::{Examination, Verdict, offline};
+use ringfort_diagnostics::doctor::{CheckVerdict, Examination, offline};
 
 async fn stopped_node(data: &Path) {
     let options = NodeOptions {
@@ -47,7 +47,7 @@ async fn an_aborted_examination_reports_that_and_a_complete_one_names_every_part
         names(&all),
         ["identity", "disk", "control", "journal", "marks", "objects"]
     );
-    assert_eq!(all.verdict(), Verdict::Ok, "{all:?}");
+    assert_eq!(all.verdict(), CheckVerdict::Ok, "{all:?}");
     let ended = offline::examine_held(&data, &mut |seen| match seen {
         CheckStep::Begins("journal") => ControlFlow::Break(()),
         CheckStep::Begins(_) | CheckStep::Read | CheckStep::Done(_) => ControlFlow::Continue(()),

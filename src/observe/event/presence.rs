@@ -12,7 +12,7 @@ use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum PresenceChange {
     /// The machine failed. The text is the cause, as a sentence.
     Down(String),
     UpAgain,
@@ -45,7 +45,7 @@ enum PresenceState {
 
 impl Presence {
     /// The changes since the last call, each with the machine's name.
-    pub fn update(&mut self, snapshot: &ClusterSnapshot) -> Vec<(String, Change)> {
+    pub fn update(&mut self, snapshot: &ClusterSnapshot) -> Vec<(String, PresenceChange)> {
         self.logged
             .retain(|node, _| snapshot.members.contains_key(node));
         let mut changes = Vec::new();
@@ -66,17 +66,21 @@ impl Presence {
 
             let mut emit = |change| changes.push((member.name.clone(), change));
             match (logged.state, now.state) {
-                (was, MemberState::Leaving) if was != MemberState::Leaving => emit(Change::Leaves),
-                (was, MemberState::Removed) if was != MemberState::Removed => emit(Change::Left),
+                (was, MemberState::Leaving) if was != MemberState::Leaving => {
+                    emit(PresenceChange::Leaves)
+                }
+                (was, MemberState::Removed) if was != MemberState::Removed => {
+                    emit(PresenceChange::Left)
+                }
                 (_, _) => {}
             }
             if now.state != MemberState::Removed && logged.presence != now.presence {
                 emit(match now.presence {
-                    PresenceState::Up => Change::UpAgain,
-                    PresenceState::Down => {
-                        Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default())
-                    }
-                    PresenceState::Stopping => Change::Stops(member.reason),
+                    PresenceState::Up => PresenceChange::UpAgain,
+                    PresenceState::Down => PresenceChange::Down(
+                        alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default(),
+                    ),
+                    PresenceState::Stopping => PresenceChange::Stops(member.reason),
                 });
             }
             *logged = now;
@@ -99,7 +103,7 @@ fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState
 
 #[cfg(test)]
 mod tests {
-    use super::{Change, Presence};
+    use super::{Presence, PresenceChange};
     use crate::alarm::{Key, Subject};
     use crate::event::{AlarmSnapshot, ClusterSnapshot, MemberSnapshot};
     use ringfort_base::id::NodeId;
@@ -141,7 +145,7 @@ mod tests {
         }
     }
 
-    fn changes_of(checks: &[(Status, &'static str, bool)]) -> Vec<Change> {
+    fn changes_of(checks: &[(Status, &'static str, bool)]) -> Vec<PresenceChange> {
         let mut presence = Presence::default();
         let changes = checks
             .iter()
@@ -161,7 +165,10 @@ mod tests {
         ];
         assert_eq!(
             changes_of(&checks),
-            [Change::Down("It failed.".to_owned()), Change::UpAgain]
+            [
+                PresenceChange::Down("It failed.".to_owned()),
+                PresenceChange::UpAgain
+            ]
         );
     }
 
@@ -175,7 +182,10 @@ mod tests {
         assert_eq!(changes_of(&[never_seen, never_seen, UP]), []);
         assert_eq!(
             changes_of(&[never_seen, DOWN, UP]),
-            [Change::Down("It failed.".to_owned()), Change::UpAgain]
+            [
+                PresenceChange::Down("It failed.".to_owned()),
+                PresenceChange::UpAgain
+            ]
         );
     }
 
@@ -189,14 +199,17 @@ mod tests {
         );
         assert_eq!(
             changes_of(&[UP, restarts, restarts, never_seen, UP]),
-            [Change::Stops("announced a restart"), Change::UpAgain]
+            [
+                PresenceChange::Stops("announced a restart"),
+                PresenceChange::UpAgain
+            ]
         );
         let stays_away = changes_of(&[UP, restarts, DOWN]);
         assert_eq!(
             stays_away,
             [
-                Change::Stops("announced a restart"),
-                Change::Down("It failed.".to_owned())
+                PresenceChange::Stops("announced a restart"),
+                PresenceChange::Down("It failed.".to_owned())
             ]
         );
         // A machine that stopped for good also raises the alarm, but was already logged as
@@ -205,7 +218,7 @@ mod tests {
         let stopped = (Status::Gone, "announced a stop, and has stopped", true);
         assert_eq!(
             changes_of(&[UP, stopping, stopped, stopped]),
-            [Change::Stops("announced a stop")]
+            [PresenceChange::Stops("announced a stop")]
         );
     }
 
@@ -220,9 +233,9 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(check(UP, MemberState::Member), []);
-        assert_eq!(check(UP, MemberState::Leaving), [Change::Leaves]);
+        assert_eq!(check(UP, MemberState::Leaving), [PresenceChange::Leaves]);
         assert_eq!(check(UP, MemberState::Leaving), []);
-        assert_eq!(check(DOWN, MemberState::Removed), [Change::Left]);
+        assert_eq!(check(DOWN, MemberState::Removed), [PresenceChange::Left]);
         assert_eq!(check(DOWN, MemberState::Removed), []);
     }
 }

@@ -4,7 +4,7 @@ use regex_automata::util::prefilter::Prefilter;
 use regex_automata::util::syntax;
 use regex_automata::{MatchKind, Span, meta};
 
-use crate::logline::{Record, head, path_mark};
+use crate::logline::{LogRecord, head, path_mark};
 use ringfort_base::limits::LOG_SEARCH_BYTES_MAX;
 use ringfort_base::search::Phrase;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
@@ -115,7 +115,7 @@ impl Filter {
         if self.search.target.is_none() && self.phrase.is_empty() && self.regex.is_none() {
             return true;
         }
-        Record::parse(line).is_some_and(|record| self.matches_record(&record))
+        LogRecord::parse(line).is_some_and(|record| self.matches_record(&record))
     }
 
     fn matches_key(&self, key: Key) -> bool {
@@ -124,7 +124,7 @@ impl Filter {
             && self.before.is_none_or(|before| key < before)
     }
 
-    pub fn matches_record(&self, record: &Record) -> bool {
+    pub fn matches_record(&self, record: &LogRecord) -> bool {
         let is_under = |path: &String| {
             let rest = record.target.strip_prefix(path.as_str());
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -185,10 +185,10 @@ pub fn compile(regex: &str) -> Result<meta::Regex, SearchError> {
 
 /// A line as the console and `ringfort logs` show it, so that a part which was copied from there
 /// matches.
-fn display_text(record: &Record) -> String {
+fn display_text(record: &LogRecord) -> String {
     let field = |(name, value)| format!(" {name}={value}");
 
-    let Record {
+    let LogRecord {
         message, target, ..
     } = record;
     let fields = String::from_iter(record.fields.iter().map(field));

@@ -2,7 +2,7 @@
 //! search early reports how far it got. The page ends there, so continuing from the cursor skips
 //! nothing.
 
-use crate::logline::Record;
+use crate::logline::LogRecord;
 use ringfort_base::sort;
 use ringfort_proto::diagnostics::search::{Direction, Key};
 use ringfort_proto::diagnostics::stamp::Stamp;
@@ -10,7 +10,7 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 /// The records that the search of one node has found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecords {
-    pub records: Vec<Record>,
+    pub records: Vec<LogRecord>,
     /// How far the search got, if it ended early.
     pub reached: Option<Stamp>,
 }
@@ -18,7 +18,7 @@ pub struct NodeRecords {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged {
     /// The records, the earliest first in either direction.
-    pub records: Vec<Record>,
+    pub records: Vec<LogRecord>,
     /// The cursor for the next page; `None` at the end.
     pub next: Option<Key>,
 }
@@ -31,8 +31,8 @@ pub fn merge(parts: Vec<NodeRecords>, direction: Direction, lines_max: usize) ->
         Direction::Backward => stops.max(),
     };
 
-    let mut records: Vec<Record> = parts.into_iter().flat_map(|part| part.records).collect();
-    sort::by_key(&mut records, Record::key);
+    let mut records: Vec<LogRecord> = parts.into_iter().flat_map(|part| part.records).collect();
+    sort::by_key(&mut records, LogRecord::key);
     records.dedup_by_key(|record| record.key());
 
     let mut next = None;
@@ -58,8 +58,8 @@ pub fn merge(parts: Vec<NodeRecords>, direction: Direction, lines_max: usize) ->
             Direction::Backward => drop(records.drain(..excess)),
         }
         next = match direction {
-            Direction::Forward => records.last().map(Record::key),
-            Direction::Backward => records.first().map(Record::key),
+            Direction::Forward => records.last().map(LogRecord::key),
+            Direction::Backward => records.first().map(LogRecord::key),
         };
     }
 

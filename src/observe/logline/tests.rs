@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use crate::logline::filter::Filter;
 use crate::logline::merge::NodeRecords;
-use crate::logline::{Record, head, merge, path_mark, target_marks, text};
+use crate::logline::{LogRecord, head, merge, path_mark, target_marks, text};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LOG_LINE_BYTES_MAX;
 use ringfort_proto::diagnostics::search::{Direction, Key, Level, LineSearch};
 use ringfort_proto::diagnostics::stamp::Stamp;
 
-fn record(stamp: u64, node: u64, n: u64) -> Record {
-    Record {
+fn record(stamp: u64, node: u64, n: u64) -> LogRecord {
+    LogRecord {
         stamp: Stamp(stamp),
         node: NodeId(node),
         n,
@@ -29,7 +29,7 @@ fn a_line_is_written_as_it_was_in_the_first_release() {
     let golden = r#"{"stamp":"019ac2d56b000001","node":3,"n":17,"level":"info","target":"ringfort::store::journal","message":"journal \"replayed\"\u001b[31m","fields":{"groups":"12"},"spans":["start"]}"#;
     assert_eq!(String::from_utf8(line.clone()).unwrap(), golden);
     assert_eq!(
-        Record::parse(&line),
+        LogRecord::parse(&line),
         Some(record(0x019a_c2d5_6b00_0001, 3, 17))
     );
     let known = head(&line).unwrap();
@@ -49,7 +49,7 @@ fn a_line_is_written_as_it_was_in_the_first_release() {
 fn what_is_no_line_is_none() {
     let line = record(1, 1, 1).encode();
     for cut in 0..line.len() {
-        assert_eq!(Record::parse(&line[..cut]), None, "{cut}");
+        assert_eq!(LogRecord::parse(&line[..cut]), None, "{cut}");
         assert!(
             head(&line[..cut]).is_none() || line[..cut].ends_with(b"}"),
             "{cut}"
@@ -64,7 +64,7 @@ fn what_is_no_line_is_none() {
         "{\"stamp\":\"00000000000000zz\",\"node\":1}",
     ] {
         assert_eq!(
-            (head(bad.as_bytes()), Record::parse(bad.as_bytes())),
+            (head(bad.as_bytes()), LogRecord::parse(bad.as_bytes())),
             (None, None),
             "{bad}"
         );
@@ -96,7 +96,7 @@ fn any_record_fits_into_a_line() {
             "{} of {byte:?}",
             line.len()
         );
-        let read = Record::parse(&line).unwrap();
+        let read = LogRecord::parse(&line).unwrap();
         assert!(read.message.contains("bytes in all)"), "{}", read.message);
         assert!(head(&line).is_some(), "{}", read.message);
     }
@@ -146,7 +146,7 @@ fn what_would_steer_a_terminal_is_shown_as_text() {
     assert!(line.ends_with("\\u{1b}[31m groups=12"), "{line}");
 }
 
-fn matches(search: LineSearch, record: &Record) -> bool {
+fn matches(search: LineSearch, record: &LogRecord) -> bool {
     let filter = Filter::new(search, None, None).unwrap();
     let line = record.encode();
     let found = filter.matches(&line);
@@ -252,14 +252,14 @@ fn an_expression_that_costs_too_much_is_refused_and_none_takes_for_ever() {
 
 #[test]
 fn pages_of_several_nodes_become_one_in_causal_order_and_none_is_left_out() {
-    let all: Vec<Record> = (1..=90).map(|n| record(n * 10, n % 3 + 1, n)).collect();
+    let all: Vec<LogRecord> = (1..=90).map(|n| record(n * 10, n % 3 + 1, n)).collect();
     let of = |node: u64, after: Option<Key>, before: Option<Key>, direction, limit: usize| {
-        let inside = |record: &&Record| {
+        let inside = |record: &&LogRecord| {
             record.node == NodeId(node)
                 && after.is_none_or(|after| record.key() > after)
                 && before.is_none_or(|before| record.key() < before)
         };
-        let mut records: Vec<Record> = all.iter().filter(inside).cloned().collect();
+        let mut records: Vec<LogRecord> = all.iter().filter(inside).cloned().collect();
         let more = records.len() > limit;
         if direction == Direction::Backward {
             records.reverse();

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use crate::logline::Record;
+use crate::logline::LogRecord;
 use ringfort_base::time;
 use ringfort_proto::migrate;
 
@@ -54,14 +54,14 @@ pub fn plain(text: &str) -> String {
 }
 
 /// Escapes all texts of a record, and removes a request that an older release quoted in it.
-pub fn plain_record(mut record: Record) -> Record {
+pub fn plain_record(mut record: LogRecord) -> LogRecord {
     migrate::quotes::remove(&mut record.message);
     let fields = record
         .fields
         .iter()
         .map(|(name, value)| (plain(name), plain(value)))
         .collect();
-    Record {
+    LogRecord {
         target: plain(&record.target),
         message: plain(&record.message),
         fields,
@@ -95,7 +95,7 @@ fn escape(text: &str, keep_lines: bool) -> String {
 }
 
 /// A record without its time and node: `target: message name=value`, and its spans.
-pub fn body(record: &Record) -> String {
+pub fn body(record: &LogRecord) -> String {
     let mut shown = one_line(&record.target);
     shown.push_str(": ");
     for span in &record.spans {
@@ -110,7 +110,7 @@ pub fn body(record: &Record) -> String {
 }
 
 /// A record as a line for a terminal.
-pub fn line(record: &Record, name_of_node: &str) -> String {
+pub fn line(record: &LogRecord, name_of_node: &str) -> String {
     let at = time::rfc3339(record.stamp.ms());
     let level = record.level.name().to_uppercase();
     format!(

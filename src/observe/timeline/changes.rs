@@ -1,7 +1,7 @@
 //! Decides which audit entries belong in the timeline, and which events and problems each can
 //! cause.
 
-use super::Entry;
+use super::TimelineEntry;
 use crate::event::Kind;
 use ringfort_proto::access::audit::record::AuditAction as Action;
 use ringfort_proto::alarm_code::Code;
@@ -138,7 +138,7 @@ pub fn shared_resource(
 }
 
 /// Whether an operator's command has caused `effect`.
-pub(super) fn has_caused(command: &EventFacts, effect: &Entry) -> bool {
+pub(super) fn has_caused(command: &EventFacts, effect: &TimelineEntry) -> bool {
     let Some((action, kind)) = command.action.zip(effect.kind()) else {
         return false;
     };

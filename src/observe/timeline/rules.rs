@@ -1,12 +1,12 @@
 //! Lists the possible causes of each kind of event and of each alarm. The parent module searches
 //! the timeline for an entry that one of these rules selects.
 
-use super::{CauseRule, Entry};
+use super::{CauseRule, TimelineEntry};
 use crate::event::Kind;
 use ringfort_proto::alarm_code::Code;
 
 /// The possible causes of `effect`, in the order in which they are tried.
-pub(super) fn for_effect(effect: &Entry) -> Vec<CauseRule> {
+pub(super) fn for_effect(effect: &TimelineEntry) -> Vec<CauseRule> {
     let Some(kind) = effect.kind() else {
         return Vec::new();
     };

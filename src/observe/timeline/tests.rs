@@ -1,10 +1,10 @@
 //! What becomes one entry, and what follows from what.
 
 use super::changes::{Effects, Impact};
-use super::{Entry, Linked, stamp_after};
+use super::{Linked, TimelineEntry, stamp_after};
 
 use crate::event::Kind;
-use crate::logline::Record;
+use crate::logline::LogRecord;
 use crate::timeline::{TIMELINE_END_MARGIN_MS, TIMELINE_MERGE_MS};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
@@ -13,11 +13,11 @@ use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::migrate;
 
 /// Links entries whose facts come from their texts.
-fn link(entries: Vec<Entry>) -> Vec<Linked> {
+fn link(entries: Vec<TimelineEntry>) -> Vec<Linked> {
     super::link(
         entries
             .into_iter()
-            .map(|it| Entry {
+            .map(|it| TimelineEntry {
                 facts: migrate::texts::event_facts(&it.kind, &it.text),
                 ..it
             })
@@ -30,8 +30,8 @@ fn is_in_timeline(what: &str) -> bool {
 }
 
 /// Builds the entry that `reporter` makes at `at_ms` about `node`.
-fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
-    Entry {
+fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> TimelineEntry {
+    TimelineEntry {
         id: format!("{reporter}.1.{at_ms}-{}-{node}", kind.name()),
         stamp: Stamp::of_ms(at_ms),
         reporter: NodeId(reporter),
@@ -45,9 +45,9 @@ fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
     }
 }
 
-fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry {
+fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> TimelineEntry {
     let entry = entry(reporter, at_ms, kind, node);
-    Entry {
+    TimelineEntry {
         code: Some(code.name().to_owned()),
         id: format!("{}-{code}", entry.id),
         ..entry
@@ -55,15 +55,15 @@ fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry 
 }
 
 /// A report that node 2 has crashed.
-fn crash(reporter: u64, at_ms: u64, text: &str) -> Entry {
-    Entry {
+fn crash(reporter: u64, at_ms: u64, text: &str) -> TimelineEntry {
+    TimelineEntry {
         text: text.to_owned(),
         ..entry(reporter, at_ms, Kind::Crash, 2)
     }
 }
 
-fn ordered(at_ms: u64, command: &str) -> Entry {
-    Entry {
+fn ordered(at_ms: u64, command: &str) -> TimelineEntry {
+    TimelineEntry {
         text: format!("sam: {command}"),
         by: Some("sam".to_owned()),
         epoch: at_ms,
@@ -113,7 +113,7 @@ fn reports_of_one_change_are_merged_and_a_repeat_is_a_new_entry() {
     );
     let apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_MERGE_MS)]);
     assert_eq!(apart.len(), 2, "long afterwards it is another time");
-    let numbered = |reporter, at_ms, epoch| Entry {
+    let numbered = |reporter, at_ms, epoch| TimelineEntry {
         epoch,
         ..entry(reporter, at_ms, Kind::LayoutCommitted, 0)
     };
@@ -248,7 +248,7 @@ fn what_is_over_is_not_why_something_happens_later() {
         entry(2, 1_100, Kind::NodeStarted, 2),
         entry(1, 1_200, Kind::MemberUp, 2),
     ];
-    let then = |later: Entry| {
+    let then = |later: TimelineEntry| {
         let linked = link([past.clone(), vec![later]].concat());
         linked.last().unwrap().cause.clone()
     };
@@ -257,7 +257,7 @@ fn what_is_over_is_not_why_something_happens_later() {
         None,
         "it went down once more, and nobody knows why"
     );
-    let changed = |at_ms, from: u64| Entry {
+    let changed = |at_ms, from: u64| TimelineEntry {
         text: format!(
             "node 3 orders changes of the control state instead of node {from}, in term 7"
         ),
@@ -281,7 +281,7 @@ fn what_is_over_is_not_why_something_happens_later() {
 fn an_alarm_that_was_cleared_or_forgotten_explains_nothing_and_a_disk_only_what_a_disk_does() {
     let slow = alarm(2, 1_000, Kind::AlarmRaised, Code::SlowDisk, 2);
     let crash = |text: &str| crash(2, 60_000, text);
-    let cause = |entries: Vec<Entry>| link(entries).last().unwrap().cause.clone();
+    let cause = |entries: Vec<TimelineEntry>| link(entries).last().unwrap().cause.clone();
     let stuck = crash("failed: the process lived, and its runtime did not turn for 3 s");
     assert!(cause(vec![slow.clone(), stuck.clone()]).is_some());
     assert_eq!(
@@ -304,7 +304,7 @@ fn an_alarm_that_was_cleared_or_forgotten_explains_nothing_and_a_disk_only_what_
 fn while_a_link_is_cut_repairs_follow_from_that() {
     let cut = alarm(3, 1_000, Kind::AlarmRaised, Code::LinkBroken, 2);
     let up = entry(1, 2_000, Kind::MemberUp, 3);
-    let repaired = |at_ms| Entry {
+    let repaired = |at_ms| TimelineEntry {
         epoch: at_ms,
         ..entry(1, at_ms, Kind::Repaired, 0)
     };
@@ -342,7 +342,7 @@ fn an_order_is_the_cause_of_what_it_brings_about_for_the_node_that_it_names() {
         ["member_drained"],
         "node 11 is not node 1"
     );
-    let late = Entry {
+    let late = TimelineEntry {
         stamp: Stamp::of_ms(11 + TIMELINE_CAUSE_MS),
         ..drained(1)
     };
@@ -425,7 +425,7 @@ fn what_is_over_names_its_beginning_as_such_and_what_ended_it_as_its_cause() {
 
 #[test]
 fn an_entry_of_a_later_release_stands_without_a_cause() {
-    let unknown = Entry {
+    let unknown = TimelineEntry {
         kind: "something_new".to_owned(),
         ..entry(2, 7, Kind::MemberUp, 1)
     };
@@ -454,7 +454,7 @@ fn changes_of_access_are_listed_only_if_they_take_something_away() {
 fn tokens_are_refused_because_one_was_removed() {
     let order = ordered(10, "removes token 7, `d`");
     let text = "The token `d` does not allow what is asked in bucket `b`".to_owned();
-    let refused = Entry {
+    let refused = TimelineEntry {
         text,
         ..alarm(2, 40_000, Kind::AlarmRaised, Code::AccessRefused, 2)
     };
@@ -492,26 +492,33 @@ fn stamps_rise_also_where_the_wall_clock_goes_back() {
 
 #[test]
 fn an_entry_is_a_line_and_comes_back_as_it_was() {
-    let whole = Entry {
+    let whole = TimelineEntry {
         id: "2.7.41".to_owned(),
         by: Some("sam".to_owned()),
         epoch: 9,
         text: "node 3 is down".to_owned(),
         ..alarm(2, 1_000, Kind::AlarmRaised, Code::MemberDown, 3)
     };
-    let bare = Entry {
+    let bare = TimelineEntry {
         id: "1.1.1".to_owned(),
         ..entry(1, 5, Kind::LayoutAtRest, 0)
     };
     for (entry, start_number, n) in [(whole, 7, 41), (bare, 1, 1)] {
         let line = entry.to_record(start_number, n).encode();
-        assert_eq!(Record::parse(&line).and_then(Entry::of_record), Some(entry));
+        assert_eq!(
+            LogRecord::parse(&line).and_then(TimelineEntry::of_record),
+            Some(entry)
+        );
     }
-    let other = Record {
+    let other = LogRecord {
         target: "node".to_owned(),
         ..entry(1, 5, Kind::MemberUp, 1).to_record(1, 1)
     };
-    assert_eq!(Entry::of_record(other), None, "a line of the log is none");
+    assert_eq!(
+        TimelineEntry::of_record(other),
+        None,
+        "a line of the log is none"
+    );
 }
 
 #[test]

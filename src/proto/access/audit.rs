@@ -73,7 +73,8 @@ impl Attribution {
 /// The result of a command. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+#[schemars(rename = "Outcome")]
+pub enum AuditOutcome {
     Made,
     Changed,
     Removed,
@@ -82,13 +83,13 @@ pub enum Outcome {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct AuditEntry {
     /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
     pub by: Attribution,
     /// The description of the action. It never contains a secret.
     pub what: String,
-    pub outcome: Outcome,
+    pub outcome: AuditOutcome,
     /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
     /// The typed form of `what`. It is stored separately, because the stored form of an entry
@@ -100,14 +101,14 @@ pub struct Entry {
     is_derived: bool,
 }
 
-impl Entry {
+impl AuditEntry {
     /// An entry that has no hash yet.
     fn new(
         seq: u64,
         by: Attribution,
         what: String,
         record: Option<AuditRecord>,
-        outcome: Outcome,
+        outcome: AuditOutcome,
     ) -> Self {
         let is_derived = record.is_none();
         let record = record.unwrap_or_else(|| migrate::record(&what));
@@ -196,13 +197,13 @@ const CHUNK_ENTRIES: u64 = 64;
 #[serde(from = "StoredLog", into = "StoredLog")]
 pub struct Log {
     anchor: Anchor,
-    chunks: Vec<Arc<Vec<Entry>>>,
+    chunks: Vec<Arc<Vec<AuditEntry>>>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredLog {
     anchor: Anchor,
-    entries: Vec<Entry>,
+    entries: Vec<AuditEntry>,
 }
 
 impl From<StoredLog> for Log {
@@ -211,7 +212,7 @@ impl From<StoredLog> for Log {
             anchor: stored.anchor,
             chunks: Vec::new(),
         };
-        for Entry {
+        for AuditEntry {
             seq,
             by,
             what,
@@ -220,9 +221,9 @@ impl From<StoredLog> for Log {
             ..
         } in stored.entries
         {
-            log.append(Entry {
+            log.append(AuditEntry {
                 hash,
-                ..Entry::new(seq, by, what, None, outcome)
+                ..AuditEntry::new(seq, by, what, None, outcome)
             });
         }
         log
@@ -243,14 +244,14 @@ impl Log {
         self.anchor
     }
 
-    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub fn entries(&self) -> impl DoubleEndedIterator<Item = &AuditEntry> {
         self.chunks.iter().flat_map(|chunk| chunk.iter())
     }
 
     /// The last entry, or the anchor if there is none.
     pub fn head(&self) -> Anchor {
         let last = self.chunks.last().and_then(|chunk| chunk.last());
-        last.map_or(self.anchor, Entry::anchor)
+        last.map_or(self.anchor, AuditEntry::anchor)
     }
 
     /// Adds an entry and returns it. Drops the oldest chunk once the rest holds
@@ -260,10 +261,10 @@ impl Log {
         by: Attribution,
         what: String,
         record: Option<AuditRecord>,
-        outcome: Outcome,
-    ) -> Entry {
+        outcome: AuditOutcome,
+    ) -> AuditEntry {
         let previous = self.head();
-        let mut entry = Entry::new(previous.seq.saturating_add(1), by, what, record, outcome);
+        let mut entry = AuditEntry::new(previous.seq.saturating_add(1), by, what, record, outcome);
         entry.hash = entry.expected_hash(&previous.hash);
         self.append(entry.clone());
 
@@ -271,7 +272,7 @@ impl Log {
         let oldest = self.chunks.first();
         if oldest.is_some_and(|oldest| kept - oldest.len() >= AUDIT_ENTRIES_MAX) {
             let dropped = self.chunks.remove(0);
-            self.anchor = dropped.last().map_or(self.anchor, Entry::anchor);
+            self.anchor = dropped.last().map_or(self.anchor, AuditEntry::anchor);
         }
         entry
     }
@@ -295,7 +296,7 @@ impl Log {
         }
     }
 
-    fn append(&mut self, entry: Entry) {
+    fn append(&mut self, entry: AuditEntry) {
         match self.chunks.last_mut() {
             // Chunks begin at the same sequence numbers on every node, so that logs with the same
             // entries compare equal.
@@ -307,7 +308,7 @@ impl Log {
     }
 
     /// The entries after this number, oldest first, each with the previous hash.
-    pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
+    pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &AuditEntry)> {
         let previous =
             std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
         previous
@@ -346,7 +347,7 @@ pub struct AuditEntryView {
     pub via: Via,
     pub from: Option<IpAddr>,
     pub what: String,
-    pub outcome: Outcome,
+    pub outcome: AuditOutcome,
     /// The hash of the previous entry, in hexadecimal.
     pub prev: String,
     /// The hash of this entry, in hexadecimal.
@@ -354,8 +355,8 @@ pub struct AuditEntryView {
 }
 
 impl AuditEntryView {
-    pub fn new(previous: &[u8; 32], entry: &Entry) -> Self {
-        let Entry {
+    pub fn new(previous: &[u8; 32], entry: &AuditEntry) -> Self {
+        let AuditEntry {
             seq,
             by,
             what,
@@ -389,7 +390,7 @@ impl AuditEntryView {
             from: self.from,
             at_ms: self.at_ms,
         };
-        let entry = Entry::new(self.seq, by, self.what.clone(), None, self.outcome);
+        let entry = AuditEntry::new(self.seq, by, self.what.clone(), None, self.outcome);
         let is_intact = self.at == time::rfc3339(self.at_ms)
             && self.hash == codec::hex(&entry.expected_hash(&previous));
         is_intact && self.prev == hash && self.seq == seq.saturating_add(1)

@@ -43,7 +43,7 @@ pub struct Wait {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Record {
+struct ThrottleRecord {
     failures: u32,
     free_at_ms: u64,
     touched: u64,
@@ -52,7 +52,7 @@ struct Record {
 
 #[derive(Debug)]
 pub struct Throttle {
-    records: BTreeMap<Key, Record>,
+    records: BTreeMap<Key, ThrottleRecord>,
     /// The keys by the number of their last update, oldest first.
     order: BTreeMap<u64, Key>,
     touches: u64,
@@ -92,7 +92,7 @@ impl Throttle {
             let free_at_ms = now_ms.saturating_add(rule.wait_ms(failures));
             self.touch(
                 *key,
-                Record {
+                ThrottleRecord {
                     failures,
                     free_at_ms,
                     touched: 0,
@@ -118,14 +118,15 @@ impl Throttle {
         }
     }
 
-    fn record(&self, key: &Key, now_ms: u64) -> Option<Record> {
-        let fresh = |record: &&Record| now_ms.saturating_sub(record.last_ms) < self.forget_ms;
+    fn record(&self, key: &Key, now_ms: u64) -> Option<ThrottleRecord> {
+        let fresh =
+            |record: &&ThrottleRecord| now_ms.saturating_sub(record.last_ms) < self.forget_ms;
         self.records.get(key).filter(fresh).copied()
     }
 
-    fn touch(&mut self, key: Key, record: Record) {
+    fn touch(&mut self, key: Key, record: ThrottleRecord) {
         self.touches += 1;
-        let record = Record {
+        let record = ThrottleRecord {
             touched: self.touches,
             ..record
         };

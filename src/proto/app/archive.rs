@@ -18,7 +18,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::once::{Fingerprint, OnceKey, Repeat};
-use super::row::{DedupRetention, Json, Row};
+use super::row::{DedupRetention, Json, ObjectRow};
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
@@ -104,7 +104,7 @@ impl Archive {
     /// Searches for a key that is not in the row, and returns the result of its call.
     pub fn find(
         &self,
-        row: &Row,
+        row: &ObjectRow,
         key: &OnceKey,
         now_ms: u64,
     ) -> Result<Option<(Repeat, Json)>, DecodeError> {
@@ -134,7 +134,7 @@ impl Archive {
 
     /// Decides what to do with the archive after a commit. `row` must have been written after this
     /// archive was read.
-    pub fn maintenance(&self, row: &Row, now_ms: u64) -> Result<Maintenance, DecodeError> {
+    pub fn maintenance(&self, row: &ObjectRow, now_ms: u64) -> Result<Maintenance, DecodeError> {
         let condition = || match &self.stored {
             Some((_, etag)) => Condition::Matches(vec![etag.clone()]),
             None => Condition::Absent,
@@ -178,7 +178,7 @@ impl Archive {
 
     /// Decodes the archived calls, the newest first. An archive that the row does not refer to
     /// counts as empty, because it may belong to a deleted row.
-    fn calls(&self, row: &Row) -> Result<Vec<RememberedCall<'_>>, DecodeError> {
+    fn calls(&self, row: &ObjectRow) -> Result<Vec<RememberedCall<'_>>, DecodeError> {
         let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else {
             return Ok(Vec::new());
         };
@@ -207,7 +207,7 @@ impl RememberedCall<'_> {
 
 /// Returns the calls of the row and of its archive that have not expired, the newest first.
 fn unexpired_calls<'a>(
-    row: &'a Row,
+    row: &'a ObjectRow,
     mut archived: Vec<RememberedCall<'a>>,
     now_ms: u64,
 ) -> Vec<RememberedCall<'a>> {

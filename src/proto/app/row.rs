@@ -46,7 +46,7 @@ pub type Json = Box<RawValue>;
 /// because writing the row back would drop it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Row {
+pub struct ObjectRow {
     /// When a node must next process this row; see [`crate::due`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
@@ -127,7 +127,7 @@ pub(super) struct DedupRetention {
 }
 
 impl DedupRetention {
-    pub(super) fn new(row: &Row, now_ms: u64) -> Self {
+    pub(super) fn new(row: &ObjectRow, now_ms: u64) -> Self {
         Self {
             removed_ms: row.state.is_none().then_some(now_ms),
             previous_call_ms: now_ms,
@@ -187,7 +187,7 @@ impl Put {
     }
 }
 
-impl Row {
+impl ObjectRow {
     /// The size of the remembered `once` calls, capped at `DEDUP_BYTES_MAX`.
     pub fn dedup_bytes(&self) -> usize {
         self.done

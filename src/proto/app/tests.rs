@@ -10,7 +10,7 @@ use crate::control::{Command, State};
 use crate::level::Level;
 use crate::refusal::Refused;
 use crate::tasks::definition::Document;
-use crate::tasks::state::{Change, TaskCommand};
+use crate::tasks::state::{TaskChange, TaskCommand};
 use ringfort_base::codec;
 
 fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
@@ -116,7 +116,9 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
             }))
             .unwrap();
     }
-    state.apply(Command::Task(Change::Pause.of("u"))).unwrap();
+    state
+        .apply(Command::Task(TaskChange::Pause.of("u")))
+        .unwrap();
 
     for command in [
         activate(0, 1, &["t", "u", "gone"]),

@@ -3,7 +3,7 @@
 //! put is a write to a bucket or queue that the object's method requests.
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left.
-//! 2. Run the method on a copy of the state. It has no effect but its [`Change`].
+//! 2. Run the method on a copy of the state. It has no effect but its [`ObjectChange`].
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
 //! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a
 //!    timer delivers them.
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::{Archive, ArchiveRef, Maintenance, ROW_CALLS_MAX};
 use super::once::{OnceKey, OnceScope, Repeat};
-use super::row::{CompletedCall, Json, Put, Row, TimerFailure};
+use super::row::{CompletedCall, Json, ObjectRow, Put, TimerFailure};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
 use crate::queue::id::{RunningJob, Tag};
@@ -57,13 +57,13 @@ pub enum Trigger {
 
 /// The object's new contents after a method has run, and the method's result.
 #[derive(Debug, Default, Deserialize)]
-pub struct Change {
+pub struct ObjectChange {
     pub state: Option<Json>,
     pub wake_at: Option<u64>,
     pub alarms: BTreeSet<String>,
     pub out: Vec<Put>,
     pub result: Json,
-    /// A random [`Row::seed`] from the driver, in case the method has set a new timer.
+    /// A random [`ObjectRow::seed`] from the driver, in case the method has set a new timer.
     #[serde(skip)]
     pub seed: Option<Tag>,
     /// How much later the true time may be while the nodes' clocks disagree. The driver sets it.
@@ -74,7 +74,7 @@ pub struct Change {
 /// The I/O that the driver must perform next. It passes the result to the matching method of
 /// [`Turn`].
 #[derive(Debug)]
-pub enum Step {
+pub enum TurnStep {
     Read,
     /// Like [`Self::Read`], to check the local row on which a response depends.
     Confirm,
@@ -129,7 +129,7 @@ pub struct Turn {
     trigger: Trigger,
     /// The state format that the running code declares for this class.
     format: u32,
-    row: Row,
+    row: ObjectRow,
     etag: Option<String>,
     /// The row must be written even if the method changes nothing.
     is_dirty: bool,
@@ -160,12 +160,12 @@ impl Trigger {
 }
 
 impl Turn {
-    /// Creates a turn, whose first step is [`Step::Read`].
+    /// Creates a turn, whose first step is [`TurnStep::Read`].
     pub fn new(trigger: Trigger, format: u32) -> Self {
         Self {
             trigger,
             format,
-            row: Row::default(),
+            row: ObjectRow::default(),
             etag: None,
             is_dirty: false,
             is_unconfirmed: false,
@@ -205,7 +205,7 @@ impl Turn {
         Some(OnceKey::new(method, once, self.once_scope))
     }
 
-    pub fn row(&self) -> &Row {
+    pub fn row(&self) -> &ObjectRow {
         &self.row
     }
 
@@ -214,27 +214,31 @@ impl Turn {
         self.response.take()
     }
 
-    /// Replaces the first [`Step::Read`] by the value in the local replica, if that is safe.
-    pub fn start_from_local_row(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
+    /// Replaces the first [`TurnStep::Read`] by the value in the local replica, if that is safe.
+    pub fn start_from_local_row(
+        &mut self,
+        found: Option<(&[u8], String)>,
+        now_ms: u64,
+    ) -> TurnStep {
         // A timer is often due only in a lagging replica, so running its method would be wasted.
         if !matches!(self.trigger, Trigger::Call { .. }) {
-            return Step::Read;
+            return TurnStep::Read;
         }
 
         let (bytes, etag) = found.unzip();
-        match bytes.map_or(Some(Row::default()), Row::decode) {
+        match bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) {
             // The puts of an uncommitted row must never be delivered.
             Some(row) if row.out.is_empty() && !row.is_due_too_late(now_ms) => self.row = row,
-            _ => return Step::Read,
+            _ => return TurnStep::Read,
         }
         self.etag = etag;
         self.is_unconfirmed = !Mutant::TrustTheLocalRow.is_on();
         self.run_or_finish(now_ms)
     }
 
-    /// Handles the result of [`Step::Read`] or [`Step::Confirm`]: the stored value with its ETag,
+    /// Handles the result of [`TurnStep::Read`] or [`TurnStep::Confirm`]: the stored value with its ETag,
     /// if the key exists.
-    pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
+    pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> TurnStep {
         let (bytes, etag) = found.unzip();
         self.is_unconfirmed = false;
         if let TurnPhase::Confirming(response) =
@@ -249,7 +253,7 @@ impl Turn {
         self.delivery_error = None;
         self.restore_pause_ms = None;
 
-        let Some(row) = bytes.map_or(Some(Row::default()), Row::decode) else {
+        let Some(row) = bytes.map_or(Some(ObjectRow::default()), ObjectRow::decode) else {
             return self.finish(Err(Refusal::Unreadable), now_ms);
         };
         self.row = row;
@@ -266,12 +270,12 @@ impl Turn {
         if self.row.out.is_empty() {
             self.run_or_finish(now_ms)
         } else {
-            Step::Deliver
+            TurnStep::Deliver
         }
     }
 
     /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with
-    /// [`Step::Read`].
+    /// [`TurnStep::Read`].
     pub fn is_unconfirmed(&self) -> bool {
         self.is_unconfirmed
     }
@@ -332,8 +336,8 @@ impl Turn {
         self.restore_pause_ms = pause_ms;
     }
 
-    /// Handles the result of [`Step::Deliver`].
-    pub fn on_delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
+    /// Handles the result of [`TurnStep::Deliver`].
+    pub fn on_delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> TurnStep {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
             if self.row.failure.is_some() && self.delivery_error.is_some() {
@@ -371,9 +375,9 @@ impl Turn {
         }
     }
 
-    /// Handles the result of [`Step::ReadArchive`]: the stored value with its ETag, if the key
+    /// Handles the result of [`TurnStep::ReadArchive`]: the stored value with its ETag, if the key
     /// exists.
-    pub fn on_archive_read(&mut self, found: Option<(Blob, String)>, now_ms: u64) -> Step {
+    pub fn on_archive_read(&mut self, found: Option<(Blob, String)>, now_ms: u64) -> TurnStep {
         self.archive = Some(Archive::new(found));
         self.run_or_finish(now_ms)
     }
@@ -409,9 +413,9 @@ impl Turn {
 
     /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or
     /// the method cannot run.
-    fn run_or_finish(&mut self, now_ms: u64) -> Step {
+    fn run_or_finish(&mut self, now_ms: u64) -> TurnStep {
         if self.archive.is_none() && self.needs_archive() {
-            return Step::ReadArchive;
+            return TurnStep::ReadArchive;
         }
         if let Some(response) = self.response_to_repeat(now_ms) {
             return self.finish(response, now_ms);
@@ -426,16 +430,20 @@ impl Turn {
             _ if exists && self.row.format > self.format => {
                 self.fail(Refusal::NewerFormat(self.row.format), now_ms)
             }
-            Trigger::Call { .. } => Step::Run {
+            Trigger::Call { .. } => TurnStep::Run {
                 wake_at: self.row.wake_at,
             },
-            Trigger::Timer | Trigger::Wake => Step::Run { wake_at: None },
+            Trigger::Timer | Trigger::Wake => TurnStep::Run { wake_at: None },
         }
     }
 
-    /// Handles the result of [`Step::Run`]: the method's change, or the error that it threw.
-    pub fn on_method_result(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
-        let Change {
+    /// Handles the result of [`TurnStep::Run`]: the method's change, or the error that it threw.
+    pub fn on_method_result(
+        &mut self,
+        outcome: Result<ObjectChange, String>,
+        now_ms: u64,
+    ) -> TurnStep {
+        let ObjectChange {
             state,
             mut wake_at,
             mut alarms,
@@ -501,7 +509,7 @@ impl Turn {
         out.splice(..0, old.out.drain(..));
         let seed = wake_at.and(seed);
         let archive = old.archive.take();
-        self.row = Row {
+        self.row = ObjectRow {
             due: old.due,
             alarms,
             format: self.format,
@@ -559,8 +567,8 @@ impl Turn {
         }
     }
 
-    /// Handles a successful [`Step::Write`].
-    pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
+    /// Handles a successful [`TurnStep::Write`].
+    pub fn on_written(&mut self, etag: String, now_ms: u64) -> TurnStep {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
 
@@ -568,21 +576,21 @@ impl Turn {
             return self.maintain_archive(now_ms);
         };
         if self.new_puts > 0 {
-            return Step::Deliver;
+            return TurnStep::Deliver;
         }
         let result = std::mem::take(result);
         self.finish(Ok(result), now_ms)
     }
 
     /// Updates the archive if needed, as the last step of a turn that has written its row.
-    fn maintain_archive(&mut self, now_ms: u64) -> Step {
+    fn maintain_archive(&mut self, now_ms: u64) -> TurnStep {
         let Some(archive) = self.archive.take() else {
-            return Step::End;
+            return TurnStep::End;
         };
 
         match archive.maintenance(&self.row, now_ms) {
             // An unreadable archive is never overwritten. Calls that need it are refused.
-            Ok(Maintenance::None) | Err(_) => Step::End,
+            Ok(Maintenance::None) | Err(_) => TurnStep::End,
             Ok(Maintenance::DropReference) => {
                 self.row.archive = None;
                 self.write(now_ms)
@@ -593,15 +601,15 @@ impl Turn {
                 newest_ms,
             }) => {
                 self.phase = TurnPhase::Archiving(newest_ms);
-                Step::WriteArchive(action, condition)
+                TurnStep::WriteArchive(action, condition)
             }
         }
     }
 
-    /// Handles a successful [`Step::WriteArchive`].
-    pub fn on_archive_written(&mut self, etag: String, now_ms: u64) -> Step {
+    /// Handles a successful [`TurnStep::WriteArchive`].
+    pub fn on_archive_written(&mut self, etag: String, now_ms: u64) -> TurnStep {
         let TurnPhase::Archiving(newest_ms) = self.phase else {
-            return Step::End;
+            return TurnStep::End;
         };
         self.row.archive = newest_ms.map(|at| ArchiveRef { etag, at });
         if self.row.archive.is_some() {
@@ -612,15 +620,15 @@ impl Turn {
 
     /// Handles a write whose condition failed. The turn restarts, unless its response is already
     /// decided.
-    pub fn on_conflict(&mut self) -> Step {
+    pub fn on_conflict(&mut self) -> TurnStep {
         if self.is_answered() {
-            return Step::End;
+            return TurnStep::End;
         }
         self.phase = TurnPhase::Preparing;
-        Step::Read
+        TurnStep::Read
     }
 
-    fn fail(&mut self, refusal: Refusal, now_ms: u64) -> Step {
+    fn fail(&mut self, refusal: Refusal, now_ms: u64) -> TurnStep {
         self.record_timer_failure(&refusal, now_ms);
         self.finish(Err(refusal), now_ms)
     }
@@ -643,10 +651,10 @@ impl Turn {
         }
     }
 
-    fn finish(&mut self, response: Result<Json, Refusal>, now_ms: u64) -> Step {
+    fn finish(&mut self, response: Result<Json, Refusal>, now_ms: u64) -> TurnStep {
         if self.is_unconfirmed {
             self.phase = TurnPhase::Confirming(response);
-            return Step::Confirm;
+            return TurnStep::Confirm;
         }
 
         self.response = Some(response);
@@ -656,11 +664,11 @@ impl Turn {
             TurnPhase::Preparing
             | TurnPhase::Confirming(_)
             | TurnPhase::Responded
-            | TurnPhase::Archiving(_) => Step::End,
+            | TurnPhase::Archiving(_) => TurnStep::End,
         }
     }
 
-    fn write(&mut self, now_ms: u64) -> Step {
+    fn write(&mut self, now_ms: u64) -> TurnStep {
         self.is_dirty = false;
         let due_before = self.row.due;
         self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
@@ -684,7 +692,7 @@ impl Turn {
             Some(etag) => Condition::Matches(vec![etag.clone()]),
             None => Condition::Absent,
         };
-        Step::Write(
+        TurnStep::Write(
             self.row.encode().map_or(Action::Delete, put_action),
             condition,
         )

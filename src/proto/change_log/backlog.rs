@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::{EntryId, Segment, Sinks, Slot};
-use super::progress::{Ledger, Outcome, Progress};
+use super::progress::{DeliveryOutcome, DeliveryProgress, Ledger};
 use super::tally::Tally;
 use crate::sink_id::SinkId;
 use ringfort_base::id::{BucketId, PartitionId};
@@ -211,7 +211,7 @@ impl Backlog {
 
     /// Merges the progress that this node's disk holds, and schedules the removal of the entries
     /// that are done.
-    pub fn learn(&mut self, segment: Segment, stored: &Progress) {
+    pub fn learn(&mut self, segment: Segment, stored: &DeliveryProgress) {
         let Some(done) = self
             .segments
             .get(&segment)
@@ -251,7 +251,7 @@ impl Backlog {
 
     /// Takes the progress from a quorum read, and its write time. Without it a node that was away
     /// would resend what others sent.
-    pub fn read(&mut self, segment: Segment, progress: &Progress, written_ms: u64) {
+    pub fn read(&mut self, segment: Segment, progress: &DeliveryProgress, written_ms: u64) {
         let Some(held_segment) = self.segments.get_mut(&segment) else {
             return;
         };
@@ -434,7 +434,13 @@ impl Backlog {
         self.rotations.retain(|sink, _| exists(sink));
     }
 
-    pub fn record(&mut self, (sink, id): Item, outcome: Outcome, reason: &str, wall_ms: u64) {
+    pub fn record(
+        &mut self,
+        (sink, id): Item,
+        outcome: DeliveryOutcome,
+        reason: &str,
+        wall_ms: u64,
+    ) {
         self.ledger.record(sink, id, outcome, reason);
         self.segments
             .entry(id.segment)
@@ -474,13 +480,13 @@ impl Backlog {
     }
 
     /// Omits segments that wait for a quorum read, which usually shows them as saved.
-    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
+    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
         self.ledger
             .unsaved()
             .filter(|(segment, _)| !self.unread.contains(segment) && self.knows(segment.bucket))
     }
 
-    pub fn saved(&mut self, segment: Segment, progress: &Progress) {
+    pub fn saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
         self.ledger.saved(segment, progress);
     }
 
@@ -561,7 +567,7 @@ impl Backlog {
 
     pub fn count(&self, feed: SinkId, log: BucketId) -> Count {
         let mut count = Count::default();
-        let nothing = Progress::default();
+        let nothing = DeliveryProgress::default();
         for (segment, held) in self.led(log) {
             let progress = self.ledger.known(segment).unwrap_or(&nothing);
             let waiting = progress.waiting(feed, held);

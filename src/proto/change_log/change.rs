@@ -20,7 +20,7 @@ pub enum Cause {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+pub struct LoggedChange {
     pub key: Blob,
     pub version: Sibling,
     /// The versions that it replaced, in a bucket of siblings.
@@ -30,7 +30,7 @@ pub struct Change {
     pub logged_ms: u64,
 }
 
-impl Change {
+impl LoggedChange {
     /// A write to a map. It has no value, because a sink reads the record when it delivers.
     pub fn of_record(key: Blob, (stamp, dot): (Stamp, Dot), cause: Cause, logged_ms: u64) -> Self {
         let version = Sibling {

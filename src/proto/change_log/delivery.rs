@@ -1,7 +1,7 @@
 //! Decides which batch a sender posts next, and what the receiver's response means. One batch is
 //! open at a time.
 
-use super::progress::Outcome;
+use super::progress::DeliveryOutcome;
 
 const FIRST_PAUSE_MS: u64 = 250;
 const PAUSE_MS_MAX: u64 = 30_000;
@@ -70,7 +70,7 @@ impl<E> Delivery<E> {
     }
 
     /// Handles the response to the open batch, and returns the entries that now have an outcome.
-    pub fn answered(&mut self, response: Answer, now_ms: u64) -> Vec<(E, Outcome)> {
+    pub fn answered(&mut self, response: Answer, now_ms: u64) -> Vec<(E, DeliveryOutcome)> {
         let Some(mut batch) = self.open.take() else {
             return Vec::new();
         };
@@ -84,8 +84,8 @@ impl<E> Delivery<E> {
         self.not_before_ms = now_ms + self.pause_ms;
 
         let outcome = match response {
-            Answer::Taken => Outcome::Delivered,
-            Answer::Rejected if batch.len() == 1 => Outcome::Parked,
+            Answer::Taken => DeliveryOutcome::Delivered,
+            Answer::Rejected if batch.len() == 1 => DeliveryOutcome::Parked,
             Answer::Rejected => {
                 self.halves
                     .extend([batch.split_off(batch.len() / 2), batch]);
@@ -161,7 +161,7 @@ impl<E> Suspects<E> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, Delivery, Outcome, PAUSE_MS_MAX};
+    use super::{Answer, Delivery, DeliveryOutcome, PAUSE_MS_MAX};
 
     #[test]
     fn a_rejected_entry_is_parked_alone_and_a_dead_receiver_parks_nothing() {
@@ -190,9 +190,9 @@ mod tests {
             (
                 entry,
                 if entry == 300 {
-                    Outcome::Parked
+                    DeliveryOutcome::Parked
                 } else {
-                    Outcome::Delivered
+                    DeliveryOutcome::Delivered
                 },
             )
         });

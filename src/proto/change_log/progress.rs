@@ -19,7 +19,7 @@ const REASON_BYTES_MAX: usize = 300;
 
 /// An entry's outcome at one sink. If senders disagree, the later variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum DeliveryOutcome {
     /// The receiver rejects it, or a person has set it aside. It stays until a person decides.
     Parked,
     /// A person has given it up.
@@ -41,8 +41,8 @@ struct Resend {
 /// The progress of one [`Segment`]. It only grows and its merge is a union, so two senders never
 /// undo each other.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    outcomes: BTreeMap<(SinkId, Outcome), Tally>,
+pub struct DeliveryProgress {
+    outcomes: BTreeMap<(SinkId, DeliveryOutcome), Tally>,
     /// The resends, by sink and the random id of each request.
     again: BTreeMap<(SinkId, u64), Resend>,
     reasons: BTreeMap<(SinkId, Dot), String>,
@@ -50,7 +50,7 @@ pub struct Progress {
     done: Tally,
 }
 
-impl Progress {
+impl DeliveryProgress {
     pub fn encode(&self) -> Blob {
         Blob(
             postcard::to_vec(&(VERSION, self))
@@ -125,10 +125,10 @@ impl Progress {
             .map(|((_, request_id), again)| (*request_id, again))
     }
 
-    pub fn record(&mut self, sink: SinkId, number: Dot, outcome: Outcome) {
-        if outcome != Outcome::Parked {
+    pub fn record(&mut self, sink: SinkId, number: Dot, outcome: DeliveryOutcome) {
+        if outcome != DeliveryOutcome::Parked {
             self.unpark_resent(sink, &Tally::from_iter([number]));
-        } else if self.outcome(sink, number) == Some(Outcome::Delivered) {
+        } else if self.outcome(sink, number) == Some(DeliveryOutcome::Delivered) {
             let is_open = |(_, again): &(u64, &Resend)| {
                 again.asked.contains(number) && !again.answered.contains(number)
             };
@@ -175,13 +175,13 @@ impl Progress {
 
     /// The entries that a person may retry or drop. Those that wait for their retry are among them.
     pub fn parked(&self, sink: SinkId) -> Tally {
-        let mut parked = self.with(sink, Outcome::Parked);
+        let mut parked = self.with(sink, DeliveryOutcome::Parked);
         parked.merge(&self.parked_resent(sink));
         parked
     }
 
     pub fn park(&mut self, sink: SinkId, number: Dot, reason: &str) {
-        self.record(sink, number, Outcome::Parked);
+        self.record(sink, number, DeliveryOutcome::Parked);
         self.record_reason(sink, number, reason);
     }
 
@@ -200,20 +200,20 @@ impl Progress {
     }
 
     /// Returns `None` while the entry has no outcome at this sink.
-    pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<Outcome> {
+    pub fn outcome(&self, sink: SinkId, number: Dot) -> Option<DeliveryOutcome> {
         let mut tallies = self
             .outcomes
-            .range((sink, Outcome::Parked)..=(sink, Outcome::Delivered));
+            .range((sink, DeliveryOutcome::Parked)..=(sink, DeliveryOutcome::Delivered));
         tallies
             .rfind(|(_, tally)| tally.contains(number))
             .map(|((_, outcome), _)| *outcome)
     }
 
     /// The entries that have this outcome.
-    pub fn with(&self, sink: SinkId, outcome: Outcome) -> Tally {
+    pub fn with(&self, sink: SinkId, outcome: DeliveryOutcome) -> Tally {
         let mut tallies = self
             .outcomes
-            .range((sink, outcome)..=(sink, Outcome::Delivered));
+            .range((sink, outcome)..=(sink, DeliveryOutcome::Delivered));
         let Some((_, found)) = tallies.next().filter(|((_, first), _)| *first == outcome) else {
             return Tally::default();
         };
@@ -221,18 +221,18 @@ impl Progress {
     }
 
     /// Those of `held` that are for this sink, and lack this outcome or a later one.
-    pub fn lacking(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
+    pub fn lacking(&self, sink: SinkId, least: DeliveryOutcome, held: &Tally) -> Tally {
         let addressed = held
             .filter(|number| Addressees::of(number).include(sink))
             .without(&self.done);
         let tallies = self
             .outcomes
-            .range((sink, least)..=(sink, Outcome::Delivered));
+            .range((sink, least)..=(sink, DeliveryOutcome::Delivered));
         tallies.fold(addressed, |left, (_, tally)| left.without(tally))
     }
 
     /// Like [`Self::lacking`], plus the entries that are to be resent.
-    fn open(&self, sink: SinkId, least: Outcome, held: &Tally) -> Tally {
+    fn open(&self, sink: SinkId, least: DeliveryOutcome, held: &Tally) -> Tally {
         let mut open = self.lacking(sink, least, held);
         for (_, Resend { asked, answered }) in self.resends(sink) {
             open.merge(&asked.common(held).without(answered).without(&self.done));
@@ -242,12 +242,12 @@ impl Progress {
 
     /// Those of `held` that must be sent to this sink.
     pub fn waiting(&self, sink: SinkId, held: &Tally) -> Tally {
-        self.open(sink, Outcome::Parked, held)
+        self.open(sink, DeliveryOutcome::Parked, held)
     }
 
     /// The entries of `held` that wait or are parked.
     pub fn needed(&self, sink: SinkId, held: &Tally) -> Tally {
-        let mut needed = self.open(sink, Outcome::Dropped, held);
+        let mut needed = self.open(sink, DeliveryOutcome::Dropped, held);
         needed.merge(&self.parked_resent(sink).common(held));
         needed
     }
@@ -267,13 +267,17 @@ pub struct Ledger {
 #[derive(Debug, Default)]
 struct SegmentProgress {
     /// What a write quorum has acknowledged.
-    saved: Progress,
+    saved: DeliveryProgress,
     /// All that this node knows, if that is more.
-    known: Option<Box<Progress>>,
+    known: Option<Box<DeliveryProgress>>,
 }
 
 impl Ledger {
-    fn change(&mut self, segment: Segment, change: impl FnOnce(&mut Progress, &mut Progress)) {
+    fn change(
+        &mut self,
+        segment: Segment,
+        change: impl FnOnce(&mut DeliveryProgress, &mut DeliveryProgress),
+    ) {
         let entry = self.segments.entry(segment).or_default();
         let mut known = entry
             .known
@@ -290,7 +294,7 @@ impl Ledger {
     }
 
     /// All that this node knows of a segment, saved or not.
-    pub fn known(&self, segment: Segment) -> Option<&Progress> {
+    pub fn known(&self, segment: Segment) -> Option<&DeliveryProgress> {
         self.segments
             .get(&segment)
             .map(|entry| entry.known.as_deref().unwrap_or(&entry.saved))
@@ -298,21 +302,23 @@ impl Ledger {
 
     /// Adds what this node's disk holds. That may never have been acknowledged, so it is saved once
     /// more.
-    pub fn learn(&mut self, segment: Segment, stored: &Progress) {
+    pub fn learn(&mut self, segment: Segment, stored: &DeliveryProgress) {
         self.change(segment, |known, _| known.merge(stored));
     }
 
-    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: Outcome, reason: &str) {
+    pub fn record(&mut self, sink: SinkId, id: EntryId, outcome: DeliveryOutcome, reason: &str) {
         self.change(id.segment, |known, _| match outcome {
-            Outcome::Parked => known.park(sink, id.number, reason),
-            Outcome::Dropped | Outcome::Delivered => known.record(sink, id.number, outcome),
+            DeliveryOutcome::Parked => known.park(sink, id.number, reason),
+            DeliveryOutcome::Dropped | DeliveryOutcome::Delivered => {
+                known.record(sink, id.number, outcome)
+            }
         });
     }
 
     /// Those of `held` that must be sent to this sink.
     pub fn waiting(&self, sink: SinkId, segment: Segment, held: &Tally) -> Tally {
         self.known(segment)
-            .unwrap_or(&Progress::default())
+            .unwrap_or(&DeliveryProgress::default())
             .waiting(sink, held)
     }
 
@@ -329,7 +335,7 @@ impl Ledger {
         if Mutant::TrimTooEarly.is_on() {
             sinks
                 .iter()
-                .for_each(|sink| free.merge(&saved.with(sink, Outcome::Delivered)));
+                .for_each(|sink| free.merge(&saved.with(sink, DeliveryOutcome::Delivered)));
         }
 
         if !free.is_empty() {
@@ -337,14 +343,14 @@ impl Ledger {
         }
     }
 
-    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &Progress)> {
+    pub fn unsaved(&self) -> impl Iterator<Item = (Segment, &DeliveryProgress)> {
         self.unsaved
             .iter()
             .filter_map(|segment| Some((*segment, self.known(*segment)?)))
     }
 
     /// Records that a write quorum holds this progress.
-    pub fn saved(&mut self, segment: Segment, progress: &Progress) {
+    pub fn saved(&mut self, segment: Segment, progress: &DeliveryProgress) {
         if self.segments.contains_key(&segment) {
             self.change(segment, |known, saved| {
                 known.merge(progress);
@@ -366,7 +372,7 @@ impl Ledger {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::change_log::change::{Cause, Change};
+    use crate::change_log::change::{Cause, LoggedChange};
     use crate::kv::fixtures::{actor, dot};
     use crate::kv::object::{Content, Sibling, Stamp};
     use ringfort_base::codec;
@@ -392,23 +398,23 @@ mod tests {
                 .any(|(_, progress)| progress.done.contains(number))
         };
         sinks.add(old);
-        ledger.record(old, id, Outcome::Delivered, "");
+        ledger.record(old, id, DeliveryOutcome::Delivered, "");
         assert!(
             !is_done_after_a_save(&mut ledger, &sinks),
             "this node has not heard of the new sink"
         );
         sinks.add(new);
         sinks.add(later);
-        ledger.record(new, id, Outcome::Parked, "no");
+        ledger.record(new, id, DeliveryOutcome::Parked, "no");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
         assert!(ledger.waiting(new, segment, &held).is_empty());
-        let mut order = Progress::default();
+        let mut order = DeliveryProgress::default();
         order.request_resend(old, 9, held.clone());
         ledger.learn(segment, &order);
-        ledger.record(new, id, Outcome::Dropped, "");
+        ledger.record(new, id, DeliveryOutcome::Dropped, "");
         assert!(!is_done_after_a_save(&mut ledger, &sinks));
         assert!(ledger.waiting(old, segment, &held) == held);
-        ledger.record(old, id, Outcome::Delivered, "");
+        ledger.record(old, id, DeliveryOutcome::Delivered, "");
         assert!(is_done_after_a_save(&mut ledger, &sinks));
     }
 
@@ -417,8 +423,8 @@ mod tests {
         let sink = SinkId(1);
         let dot = dot(1, 5);
         let held = Tally::from_iter([dot]);
-        let mut progress = Progress::default();
-        progress.record(sink, dot, Outcome::Delivered);
+        let mut progress = DeliveryProgress::default();
+        progress.record(sink, dot, DeliveryOutcome::Delivered);
         for order in [1, 2] {
             progress.request_resend(sink, order, held.clone());
             assert!(progress.parked(sink).is_empty());
@@ -429,19 +435,19 @@ mod tests {
             assert_eq!(progress.needed(sink, &held), held);
         }
         let earlier = progress.clone();
-        progress.record(sink, dot, Outcome::Dropped);
+        progress.record(sink, dot, DeliveryOutcome::Dropped);
         progress.merge(&earlier);
         assert!(progress.parked(sink).is_empty());
         assert!(progress.needed(sink, &held).is_empty());
-        assert_eq!(progress.with(sink, Outcome::Delivered), held);
+        assert_eq!(progress.with(sink, DeliveryOutcome::Delivered), held);
     }
 
     #[test]
     fn stored_forms_keep_their_bytes() {
         let sink = SinkId(1);
         let dot = dot(1, 5);
-        let mut progress = Progress::default();
-        progress.record(sink, dot, Outcome::Parked);
+        let mut progress = DeliveryProgress::default();
+        progress.record(sink, dot, DeliveryOutcome::Parked);
         progress.record_reason(sink, dot, "no");
         progress.request_resend(sink, 9, Tally::from_iter([dot]));
         progress.done.add(Dot { counter: 4, ..dot });
@@ -462,7 +468,7 @@ mod tests {
         };
         let key = Blob(b"k"[..].into());
         let replaces = vec![(Stamp(2), dot)];
-        let change = Change {
+        let change = LoggedChange {
             key,
             version,
             replaces,
@@ -473,6 +479,6 @@ mod tests {
             codec::hex(&change.encode().0),
             "01016b01010506010700017401760102010105000803"
         );
-        assert_eq!(Change::decode(&change.encode().0), Some(change));
+        assert_eq!(LoggedChange::decode(&change.encode().0), Some(change));
     }
 }

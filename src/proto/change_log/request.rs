@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::change::Change;
+use super::change::LoggedChange;
 use super::entry::{EntryId, Segment};
-use super::progress::Progress;
+use super::progress::DeliveryProgress;
 use super::tally::Tally;
 use crate::sink_id::SinkId;
 use ringfort_base::codec::Blob;
@@ -74,7 +74,7 @@ pub enum SinkRequest {
     /// later.
     Learn {
         segment: Segment,
-        progress: Progress,
+        progress: DeliveryProgress,
     },
 }
 
@@ -90,7 +90,7 @@ pub enum SinkResponse {
     Parked(Vec<(EntryId, String)>),
     Taken {
         lease: u64,
-        changes: Vec<(EntryId, Change)>,
+        changes: Vec<(EntryId, LoggedChange)>,
     },
     Done,
     UnknownLease,

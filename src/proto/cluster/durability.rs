@@ -195,7 +195,7 @@ impl Memory {
 
 /// The result of the check of one journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum JournalVerdict {
     Wait,
     /// No peer remembers more than the journal holds.
     Whole,
@@ -240,9 +240,9 @@ impl JournalCheck {
     }
 
     /// Returns the result so far. `others` are all nodes that rely on this journal.
-    pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> Verdict {
+    pub fn verdict(&self, others: &BTreeSet<NodeId>, now_ms: u64) -> JournalVerdict {
         if let Some(gap) = self.gap {
-            return Verdict::Misses(gap);
+            return JournalVerdict::Misses(gap);
         }
 
         let responded = others
@@ -251,9 +251,9 @@ impl JournalCheck {
             .count();
         let is_majority = 2 * (responded + 1) > others.len() + 1;
         if responded == others.len() || (is_majority && now_ms >= self.deadline_ms) {
-            return Verdict::Whole;
+            return JournalVerdict::Whole;
         }
-        Verdict::Wait
+        JournalVerdict::Wait
     }
 }
 
@@ -323,7 +323,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{
-        DurablePositions, Gap, JournalCheck, Memory, Reach, Remembered, Verdict, VoteGuard,
+        DurablePositions, Gap, JournalCheck, JournalVerdict, Memory, Reach, Remembered, VoteGuard,
     };
     use ringfort_base::id::NodeId;
 
@@ -455,12 +455,12 @@ mod tests {
         let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
         assert_eq!(
             doubt.verdict(&BTreeSet::new(), 0),
-            Verdict::Whole,
+            JournalVerdict::Whole,
             "nobody else counts on it"
         );
         assert_eq!(
             doubt.verdict(&others, 9000),
-            Verdict::Wait,
+            JournalVerdict::Wait,
             "nobody has spoken"
         );
         doubt.record_report(B, Some(&reach(1, 0, 640)));
@@ -470,27 +470,27 @@ mod tests {
                 doubt.has_response_from(B),
                 doubt.has_response_from(C)
             ),
-            (Verdict::Wait, true, false)
+            (JournalVerdict::Wait, true, false)
         );
-        assert_eq!(doubt.verdict(&others, 3000), Verdict::Whole);
+        assert_eq!(doubt.verdict(&others, 3000), JournalVerdict::Whole);
         let five = BTreeSet::from([B, C, NodeId(4), NodeId(5)]);
         assert_eq!(
             doubt.verdict(&five, 9000),
-            Verdict::Wait,
+            JournalVerdict::Wait,
             "two of five are no majority"
         );
         doubt.record_report(C, Some(&reach(1, 0, 641)));
         let gap = Gap::WentBack { from: 641, to: 640 };
-        assert_eq!(doubt.verdict(&others, 0), Verdict::Misses(gap));
+        assert_eq!(doubt.verdict(&others, 0), JournalVerdict::Misses(gap));
         assert_eq!(gap.describe(), "went back from group 641 to 640");
         let mut doubt = JournalCheck::new(reach(1, 640, 640), 3000);
         doubt.record_report(B, None);
         doubt.record_report(C, None);
-        assert_eq!(doubt.verdict(&others, 0), Verdict::Whole);
+        assert_eq!(doubt.verdict(&others, 0), JournalVerdict::Whole);
         doubt.record_report(C, Some(&reach(2, 0, 3)));
         assert_eq!(
             doubt.verdict(&others, 0),
-            Verdict::Misses(Gap::Another { from: 3 })
+            JournalVerdict::Misses(Gap::Another { from: 3 })
         );
     }
 

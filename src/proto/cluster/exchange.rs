@@ -79,7 +79,7 @@ pub struct Pair {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect<P> {
+pub enum ExchangeEffect<P> {
     /// Ask for the other owner's trees, and compare them with the local ones: [`Compare::leaves`].
     RequestLeaves {
         /// The request's number, which the response repeats.
@@ -151,7 +151,7 @@ pub struct Compare<P> {
     suspects: BTreeMap<P, Pair>,
     totals: CompareTotals,
     is_aborted: bool,
-    effect: Option<Effect<P>>,
+    effect: Option<ExchangeEffect<P>>,
 }
 
 impl<P: Clone + Ord> Compare<P> {
@@ -159,7 +159,7 @@ impl<P: Clone + Ord> Compare<P> {
     pub fn begin(mode: Mode, now_ms: u64) -> Self {
         let phase = ComparePhase::Leaves;
         let deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        let effect = Some(Effect::RequestLeaves { request_id: 1 });
+        let effect = Some(ExchangeEffect::RequestLeaves { request_id: 1 });
         Self {
             phase,
             request_id: 1,
@@ -180,7 +180,7 @@ impl<P: Clone + Ord> Compare<P> {
         &mut self,
         phase: ComparePhase,
         now_ms: u64,
-        effect: impl FnOnce(&Self, u64) -> Effect<P>,
+        effect: impl FnOnce(&Self, u64) -> ExchangeEffect<P>,
     ) {
         self.phase = phase;
         self.request_id += 1;
@@ -221,7 +221,7 @@ impl<P: Clone + Ord> Compare<P> {
 
     fn request_leaves(&mut self, now_ms: u64) {
         self.request(ComparePhase::Leaves, now_ms, |_, request_id| {
-            Effect::RequestLeaves { request_id }
+            ExchangeEffect::RequestLeaves { request_id }
         });
     }
 
@@ -235,7 +235,7 @@ impl<P: Clone + Ord> Compare<P> {
 
     fn request_digests(&mut self, now_ms: u64) {
         self.request(ComparePhase::Digests, now_ms, |this, request_id| {
-            Effect::RequestDigests {
+            ExchangeEffect::RequestDigests {
                 request_id,
                 scope: this
                     .difference
@@ -324,9 +324,8 @@ impl<P: Clone + Ord> Compare<P> {
         if keys.is_empty() {
             self.send(now_ms);
         } else {
-            self.request(ComparePhase::Fetch, now_ms, |_, request_id| Effect::Fetch {
-                request_id,
-                keys,
+            self.request(ComparePhase::Fetch, now_ms, |_, request_id| {
+                ExchangeEffect::Fetch { request_id, keys }
             });
         }
     }
@@ -350,9 +349,8 @@ impl<P: Clone + Ord> Compare<P> {
         if keys.is_empty() {
             self.continue_search(now_ms);
         } else {
-            self.request(ComparePhase::Send, now_ms, |_, request_id| Effect::Send {
-                request_id,
-                keys,
+            self.request(ComparePhase::Send, now_ms, |_, request_id| {
+                ExchangeEffect::Send { request_id, keys }
             });
         }
     }
@@ -392,7 +390,7 @@ impl<P: Clone + Ord> Compare<P> {
         self.suspects.clear();
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect<P>> {
+    pub fn poll_effect(&mut self) -> Option<ExchangeEffect<P>> {
         self.effect.take()
     }
 
@@ -409,7 +407,7 @@ impl<P: Clone + Ord> Compare<P> {
             ComparePhase::BeforeRecheck => {
                 let keys = self.suspects.keys().cloned().collect();
                 self.request(ComparePhase::Recheck, now_ms, |_, request_id| {
-                    Effect::Recheck { request_id, keys }
+                    ExchangeEffect::Recheck { request_id, keys }
                 });
             }
             ComparePhase::BetweenSamples => self.request_leaves(now_ms),

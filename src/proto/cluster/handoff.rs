@@ -33,7 +33,7 @@ pub enum LocalCopy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect<P> {
+pub enum PullEffect<P> {
     /// Ask for the next page of objects.
     RequestObjects {
         from: NodeId,
@@ -99,7 +99,7 @@ pub struct Pull<P> {
     /// The number of the last request. Only its response counts.
     current_request_id: u64,
     #[serde(skip)]
-    todo: Option<Effect<P>>,
+    todo: Option<PullEffect<P>>,
 }
 
 impl<P: Clone> Pull<P> {
@@ -186,14 +186,14 @@ impl<P: Clone> Pull<P> {
         copying.until_ms = Some(now_ms + PAGE_TIMEOUT_MS);
 
         self.todo = Some(match copying.step {
-            CopyPhase::Objects => Effect::RequestObjects {
+            CopyPhase::Objects => PullEffect::RequestObjects {
                 from,
                 request_id,
                 after,
             },
             CopyPhase::Digests | CopyPhase::These => {
                 copying.step = CopyPhase::Digests;
-                Effect::RequestDigests {
+                PullEffect::RequestDigests {
                     from,
                     request_id,
                     after,
@@ -202,7 +202,7 @@ impl<P: Clone> Pull<P> {
         });
     }
 
-    /// Handles a page of `count` objects that ends at `last`. After [`Effect::RequestDiffering`],
+    /// Handles a page of `count` objects that ends at `last`. After [`PullEffect::RequestDiffering`],
     /// `last` and `more` are ignored. The driver merges each object and calls [`Pull::stored`] with
     /// the same number once it is durable.
     pub fn objects(
@@ -268,7 +268,7 @@ impl<P: Clone> Pull<P> {
             self.current_request_id += 1;
             let from = copying.from;
             let request_id = self.current_request_id;
-            self.todo = Some(Effect::RequestDiffering {
+            self.todo = Some(PullEffect::RequestDiffering {
                 from,
                 request_id,
                 keys: differing,
@@ -307,7 +307,7 @@ impl<P: Clone> Pull<P> {
         self.merged.insert(from);
         self.some = true;
         self.copying = None;
-        self.todo = Some(Effect::Merged { from });
+        self.todo = Some(PullEffect::Merged { from });
     }
 
     /// Moves on to the next source, because this one has not adopted the epoch, is not synced or is
@@ -339,7 +339,7 @@ impl<P: Clone> Pull<P> {
         self.start_next_source(now_ms);
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect<P>> {
+    pub fn poll_effect(&mut self) -> Option<PullEffect<P>> {
         self.todo.take()
     }
 
@@ -368,31 +368,31 @@ impl<P: Clone> Pull<P> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Effect, LocalCopy, PAGE_TIMEOUT_MS, Pull, RETRY_MS};
+    use super::{LocalCopy, PAGE_TIMEOUT_MS, Pull, PullEffect, RETRY_MS};
     use ringfort_base::id::NodeId;
 
     const ME: NodeId = NodeId(9);
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn request_objects(from: NodeId, request_id: u64, after: Option<u8>) -> Effect<u8> {
-        Effect::RequestObjects {
+    fn request_objects(from: NodeId, request_id: u64, after: Option<u8>) -> PullEffect<u8> {
+        PullEffect::RequestObjects {
             from,
             request_id,
             after,
         }
     }
 
-    fn request_digests(from: NodeId, request_id: u64, after: Option<u8>) -> Effect<u8> {
-        Effect::RequestDigests {
+    fn request_digests(from: NodeId, request_id: u64, after: Option<u8>) -> PullEffect<u8> {
+        PullEffect::RequestDigests {
             from,
             request_id,
             after,
         }
     }
 
-    fn request_differing(from: NodeId, request_id: u64, keys: Vec<u8>) -> Effect<u8> {
-        Effect::RequestDiffering {
+    fn request_differing(from: NodeId, request_id: u64, keys: Vec<u8>) -> PullEffect<u8> {
+        PullEffect::RequestDiffering {
             from,
             request_id,
             keys,
@@ -410,7 +410,7 @@ mod tests {
         pull.stored(1, 3);
         assert_eq!(pull.poll_effect(), Some(request_objects(A, 2, Some(7))));
         pull.objects(2, 0, None, false, 4);
-        assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
+        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
         pull.start_next_source(5);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 3, None)));
         pull.digests(3, vec![3, 5], Some(6), true, 6);
@@ -423,7 +423,7 @@ mod tests {
         pull.stored(4, 9);
         assert_eq!(pull.poll_effect(), Some(request_digests(B, 5, Some(6))));
         pull.digests(5, vec![], None, false, 10);
-        assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
+        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
         assert_eq!(pull.merged().iter().collect::<Vec<_>>(), [&A, &B]);
     }
 
@@ -457,7 +457,7 @@ mod tests {
         pull.stored(1, 4);
         assert_eq!(pull.poll_effect(), None, "that was the first source's");
         pull.stored(4, 5);
-        assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
+        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
     }
 
     #[test]
@@ -480,7 +480,7 @@ mod tests {
         pull.refused(1, 0);
         assert_eq!(pull.poll_effect(), Some(request_objects(B, 3, None)));
         pull.objects(3, 0, None, false, 0);
-        assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: B }));
+        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: B }));
         pull.start_next_source(0);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 4, None)));
         for round in 0..3 {
@@ -526,7 +526,7 @@ mod tests {
         pull.digests(7, vec![], Some(9), true, 2 * RETRY_MS);
         assert_eq!(pull.poll_effect(), Some(request_digests(A, 8, Some(9))));
         pull.digests(8, vec![], None, false, 2 * RETRY_MS);
-        assert_eq!(pull.poll_effect(), Some(Effect::Merged { from: A }));
+        assert_eq!(pull.poll_effect(), Some(PullEffect::Merged { from: A }));
     }
 
     #[test]

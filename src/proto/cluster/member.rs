@@ -22,7 +22,7 @@ use rand_xoshiro::SplitMix64;
 
 use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::Id;
-use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
+use crate::cluster::member::message::{Goodbye, GossipRecord, Ignored, News};
 use crate::cluster::member::view::{Link, PeerState, Status, ViewInputs};
 use crate::cluster::time::ReportFilter;
 use ringfort_base::id::{ClusterId, NodeId};
@@ -75,7 +75,7 @@ const CLOCK_ROUNDING_MS: u64 = 2;
 const MEMBER_LIST_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub enum MemberEffect {
     /// Send this on the gossip lane. It may get lost.
     Send { to: NodeId, bytes: Vec<u8> },
 }
@@ -92,7 +92,7 @@ pub struct Setup {
 /// The state of a member that `foca` does not track.
 struct Peer {
     /// The peer's newest record, and when it arrived.
-    record: Option<(Record, u64)>,
+    record: Option<(GossipRecord, u64)>,
     /// When the peer's last direct message arrived.
     last_message_ms: Option<u64>,
     /// The start number in that message.
@@ -135,10 +135,10 @@ pub struct Membership {
     timers: Timers,
     rng: SplitMix64,
     peers: BTreeMap<NodeId, Peer>,
-    record: Record,
+    record: GossipRecord,
     /// The steady time at which the wall clock in `record` was right.
     clock_read_ms: u64,
-    effects: VecDeque<Effect>,
+    effects: VecDeque<MemberEffect>,
     score: u8,
     /// When the score next improves by a point.
     recovers_ms: u64,
@@ -175,7 +175,7 @@ impl Membership {
             timers: Timers::default(),
             rng: SplitMix64::seed_from_u64(!seed),
             peers: BTreeMap::new(),
-            record: Record {
+            record: GossipRecord {
                 start,
                 seq: 1,
                 goodbye: None,
@@ -257,8 +257,9 @@ impl Membership {
         peer.reported_start = Some(record.start);
 
         // Messages can arrive out of order, so only a newer record replaces the known one.
-        let is_newer =
-            |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
+        let is_newer = |(known, _): &(GossipRecord, u64)| {
+            (record.start, record.seq) > (known.start, known.seq)
+        };
         if peer.record.as_ref().is_none_or(is_newer) {
             let goodbye_start = record.goodbye.is_some().then_some(record.start);
             let expected_ms = peer.seen.wall_ms(now_ms);
@@ -344,7 +345,7 @@ impl Membership {
         self.schedule_timers(now_ms);
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect> {
+    pub fn poll_effect(&mut self) -> Option<MemberEffect> {
         self.effects.pop_front()
     }
 
@@ -612,7 +613,7 @@ impl Membership {
 
         self.advance_clock(now_ms);
         let bytes = message::encode(self.setup.cluster, &self.record, packet);
-        self.effects.push_back(Effect::Send { to, bytes });
+        self.effects.push_back(MemberEffect::Send { to, bytes });
     }
 
     fn schedule_timers(&mut self, now_ms: u64) {

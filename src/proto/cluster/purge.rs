@@ -173,7 +173,7 @@ pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect<P> {
+pub enum PurgeEffect<P> {
     /// Ask this member which of these tombstones may be purged: [`Purge::agreed`].
     RequestAgreement {
         to: NodeId,
@@ -216,7 +216,7 @@ pub struct Purge<P> {
     pending: BTreeSet<NodeId>,
     deadline_ms: u64,
     removal_attempts: u32,
-    effects: VecDeque<Effect<P>>,
+    effects: VecDeque<PurgeEffect<P>>,
 }
 
 impl<P: Clone> Purge<P> {
@@ -231,7 +231,7 @@ impl<P: Clone> Purge<P> {
     ) -> Self {
         let effects = others
             .iter()
-            .map(|to| Effect::RequestAgreement {
+            .map(|to| PurgeEffect::RequestAgreement {
                 to: *to,
                 floor,
                 tombstones: tombstones.clone(),
@@ -261,7 +261,7 @@ impl<P: Clone> Purge<P> {
     pub fn raised(&mut self, now_ms: u64) {
         if self.phase == PurgePhase::Raising {
             self.phase = PurgePhase::Removing;
-            self.effects.push_back(Effect::Remove {
+            self.effects.push_back(PurgeEffect::Remove {
                 tombstones: self.tombstones.clone(),
             });
 
@@ -314,14 +314,15 @@ impl<P: Clone> Purge<P> {
             let mut agreed = self.agreed.iter();
             self.tombstones.retain(|_| agreed.next() == Some(&true));
             (self.phase, self.deadline_ms) = (PurgePhase::Raising, now_ms + RESPONSE_TIMEOUT_MS);
-            self.effects.push_back(Effect::Raise { floor: self.floor });
+            self.effects
+                .push_back(PurgeEffect::Raise { floor: self.floor });
         }
     }
 
     fn request_removal(&mut self, now_ms: u64) {
         self.removal_attempts += 1;
         self.deadline_ms = now_ms + RESPONSE_TIMEOUT_MS;
-        let request = |to: &NodeId| Effect::RequestRemoval {
+        let request = |to: &NodeId| PurgeEffect::RequestRemoval {
             to: *to,
             floor: self.floor,
             tombstones: self.tombstones.clone(),
@@ -349,7 +350,7 @@ impl<P: Clone> Purge<P> {
         self.effects.clear();
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect<P>> {
+    pub fn poll_effect(&mut self) -> Option<PurgeEffect<P>> {
         self.effects.pop_front()
     }
 
@@ -384,7 +385,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::{
-        Due, EXPIRED_MARGIN_MS, Effect, Purge, REMOVAL_ATTEMPTS_MAX, RESPONSE_TIMEOUT_MS,
+        Due, EXPIRED_MARGIN_MS, Purge, PurgeEffect, REMOVAL_ATTEMPTS_MAX, RESPONSE_TIMEOUT_MS,
         may_have_a_proposer, may_purge,
     };
     use crate::cluster::clock::Time;
@@ -402,7 +403,7 @@ mod tests {
         for to in [B, C] {
             assert_eq!(
                 purge.poll_effect(),
-                Some(Effect::RequestAgreement {
+                Some(PurgeEffect::RequestAgreement {
                     to,
                     floor: 5,
                     tombstones: vec![(1, 10), (2, 20)]
@@ -431,19 +432,19 @@ mod tests {
         purge.agreed(B, &[false], 1);
         assert_eq!(purge.poll_effect(), None, "one has not");
         purge.agreed(C, &[true, true], 1);
-        assert_eq!(purge.poll_effect(), Some(Effect::Raise { floor: 5 }));
+        assert_eq!(purge.poll_effect(), Some(PurgeEffect::Raise { floor: 5 }));
         assert_eq!(purge.poll_effect(), None, "this node has not");
         purge.raised(2);
         assert_eq!(
             purge.poll_effect(),
-            Some(Effect::Remove {
+            Some(PurgeEffect::Remove {
                 tombstones: vec![(1, 10)]
             })
         );
         for to in [B, C] {
             assert_eq!(
                 purge.poll_effect(),
-                Some(Effect::RequestRemoval {
+                Some(PurgeEffect::RequestRemoval {
                     to,
                     floor: 5,
                     tombstones: vec![(1, 10)]
@@ -454,7 +455,7 @@ mod tests {
         purge.handle_timeout(2 + RESPONSE_TIMEOUT_MS);
         assert_eq!(
             purge.poll_effect(),
-            Some(Effect::RequestRemoval {
+            Some(PurgeEffect::RequestRemoval {
                 to: C,
                 floor: 5,
                 tombstones: vec![(1, 10)]
@@ -508,7 +509,7 @@ mod tests {
         purge.handle_timeout(RESPONSE_TIMEOUT_MS);
         std::assert_matches!(
             purge.poll_effect(),
-            Some(Effect::RequestRemoval { to: C, .. })
+            Some(PurgeEffect::RequestRemoval { to: C, .. })
         );
         purge.removed(C);
         assert!(purge.has_ended());
@@ -529,11 +530,11 @@ mod tests {
         while purge.poll_effect().is_some() {}
         assert!(purge.has_ended());
         let mut alone = Purge::<u8>::begin(BTreeSet::new(), 1, vec![(1, 10)], 0);
-        assert_eq!(alone.poll_effect(), Some(Effect::Raise { floor: 1 }));
+        assert_eq!(alone.poll_effect(), Some(PurgeEffect::Raise { floor: 1 }));
         alone.raised(0);
         assert_eq!(
             alone.poll_effect(),
-            Some(Effect::Remove {
+            Some(PurgeEffect::Remove {
                 tombstones: vec![(1, 10)]
             })
         );

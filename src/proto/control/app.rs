@@ -15,7 +15,7 @@ use crate::kv::key::IndexKey;
 use crate::level::Level;
 use crate::refusal::{Reason, Refused, invalid_field};
 use crate::secret::Secret;
-use crate::tasks::state::Change;
+use crate::tasks::state::TaskChange;
 use ringfort_base::id::BucketId;
 
 impl State {
@@ -319,9 +319,9 @@ impl State {
                 .is_ok(),
             None => {
                 let change = if paused {
-                    Change::Pause
+                    TaskChange::Pause
                 } else {
-                    Change::Resume { at_ms }
+                    TaskChange::Resume { at_ms }
                 };
                 self.tasks.apply(change.of(job)).is_ok()
             }

@@ -2,7 +2,7 @@
 //! missing from the timeline.
 
 use super::fleets::FleetCommand;
-use super::members::Change;
+use super::members::ClusterChange;
 use super::part::Part;
 use super::schemas::SchemaCommand;
 use super::trust::TrustCommand;
@@ -160,39 +160,39 @@ fn put_bucket_record(state: &State, name: &str, new: &Definition) -> AuditRecord
     action.on(Bucket, name)
 }
 
-fn cluster_record(change: &Change) -> AuditRecord {
+fn cluster_record(change: &ClusterChange) -> AuditRecord {
     match change {
-        Change::Invite { .. } => Action::InviteNode.into(),
-        Change::RemoveInvite { .. } => Action::Remove.into(),
-        Change::Admit(_) => Action::AdmitNode.into(),
-        Change::Alter { node, .. } => Action::ChangeNode.on_node(*node),
-        Change::Parting {
+        ClusterChange::Invite { .. } => Action::InviteNode.into(),
+        ClusterChange::RemoveInvite { .. } => Action::Remove.into(),
+        ClusterChange::Admit(_) => Action::AdmitNode.into(),
+        ClusterChange::Alter { node, .. } => Action::ChangeNode.on_node(*node),
+        ClusterChange::Parting {
             part: Part::Leave { node },
             ..
         } => Action::LeaveNode.on_node(*node),
-        Change::Parting {
+        ClusterChange::Parting {
             part: Part::Remove { node, .. },
             ..
         } => Action::RemoveNode.on_node(*node),
-        Change::Parting {
+        ClusterChange::Parting {
             part: Part::Replace { old, .. },
             ..
         } => Action::ReplaceNode.on_node(*old),
-        Change::Drain {
+        ClusterChange::Drain {
             node,
             drain: Some(_),
         } => Action::DrainNode.on_node(*node),
-        Change::Drain { node, drain: None } => Action::UndrainNode.on_node(*node),
-        Change::PauseHandoff { pause: Some(_) } => Action::PauseHandoff.into(),
-        Change::PauseHandoff { pause: None } => Action::ResumeHandoff.into(),
-        Change::StagePlan => Action::StagePlan.into(),
-        Change::ClearPlan => Action::ClearPlan.into(),
-        Change::CommitPlan { .. } => Action::CommitPlan.into(),
-        Change::SetLayoutCommit(_) => Action::Change.into(),
-        Change::Recovered { .. } => Action::Recover.into(),
-        Change::Announce { node, .. } | Change::Report { node, .. } | Change::Lost { node } => {
-            Action::Internal.on_node(*node)
-        }
+        ClusterChange::Drain { node, drain: None } => Action::UndrainNode.on_node(*node),
+        ClusterChange::PauseHandoff { pause: Some(_) } => Action::PauseHandoff.into(),
+        ClusterChange::PauseHandoff { pause: None } => Action::ResumeHandoff.into(),
+        ClusterChange::StagePlan => Action::StagePlan.into(),
+        ClusterChange::ClearPlan => Action::ClearPlan.into(),
+        ClusterChange::CommitPlan { .. } => Action::CommitPlan.into(),
+        ClusterChange::SetLayoutCommit(_) => Action::Change.into(),
+        ClusterChange::Recovered { .. } => Action::Recover.into(),
+        ClusterChange::Announce { node, .. }
+        | ClusterChange::Report { node, .. }
+        | ClusterChange::Lost { node } => Action::Internal.on_node(*node),
     }
 }
 
@@ -215,12 +215,12 @@ fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
         TaskCommand::Remove { name } => Action::Remove.on(Task, name),
         TaskCommand::Change { name, change } => {
             let action = match **change {
-                tasks::Change::Pause => Action::Pause,
-                tasks::Change::Resume { .. } => Action::Resume,
-                tasks::Change::RunNow { .. } => Action::Run,
-                tasks::Change::Report { .. }
-                | tasks::Change::Trim { .. }
-                | tasks::Change::Decide { .. } => Action::Internal,
+                tasks::TaskChange::Pause => Action::Pause,
+                tasks::TaskChange::Resume { .. } => Action::Resume,
+                tasks::TaskChange::RunNow { .. } => Action::Run,
+                tasks::TaskChange::Report { .. }
+                | tasks::TaskChange::Trim { .. }
+                | tasks::TaskChange::Decide { .. } => Action::Internal,
             };
 
             // A source is scheduled by a task of the same name.

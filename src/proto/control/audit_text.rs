@@ -2,7 +2,7 @@
 //! names and numbers, never a secret.
 
 use crate::access::scope;
-use crate::control::members::{Change, LayoutCommit, machine_label};
+use crate::control::members::{ClusterChange, LayoutCommit, machine_label};
 use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Command, Token};
 use crate::kv::bucket::{Class, Definition, Kind};
@@ -116,7 +116,7 @@ impl Command {
 
     /// Whether the command enters the audit log. The nodes' layout reports do not.
     pub(super) fn is_audited(&self) -> bool {
-        !matches!(self, Self::Cluster(Change::Report { .. }))
+        !matches!(self, Self::Cluster(ClusterChange::Report { .. }))
     }
 
     /// Whether the command changes who has access, or their rights. Users' actions on their own
@@ -173,7 +173,7 @@ impl Command {
     }
 }
 
-impl Change {
+impl ClusterChange {
     #[expect(clippy::too_many_lines, reason = "a table")]
     pub(super) fn describe(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {

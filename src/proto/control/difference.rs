@@ -2,7 +2,7 @@
 //! field that differs, with its old and its new value.
 
 use super::fleets::{self, FleetCommand};
-use super::members::Change;
+use super::members::ClusterChange;
 use super::schemas::SchemaCommand;
 use super::{Command, State};
 use crate::access::scope;
@@ -121,7 +121,7 @@ impl Command {
                 };
                 (subject + note, old, new)
             }
-            Self::Cluster(Change::Alter { node, zone, weight }) => {
+            Self::Cluster(ClusterChange::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| {
                     vec![("zone", zone.to_owned()), ("weight", weight.to_string())]

@@ -14,7 +14,7 @@ use crate::cluster::ring::layout::{Assignment, Candidate, Layout};
 use crate::cluster::ring::numbers::BucketNumbers;
 use crate::cluster::ring::plan::{Plan, Preview};
 use crate::control::State;
-use crate::control::members::{Change, LayoutCommit, Member, MemberState};
+use crate::control::members::{ClusterChange, LayoutCommit, Member, MemberState};
 use crate::kv::bucket::OutOfRange;
 use crate::refusal::Refused;
 use ringfort_base::id::{NodeId, PartitionId};
@@ -37,7 +37,7 @@ pub struct Staged {
 
 impl State {
     /// Applies a change of nodes or layout and what follows from it.
-    pub(super) fn change(&mut self, change: Change) -> Result<Applied, Refused> {
+    pub(super) fn change(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
         if self.cluster_identity.is_none() {
             return Err(Refused::NotBegun);
         }
@@ -52,44 +52,44 @@ impl State {
         Ok(applied)
     }
 
-    fn apply_change(&mut self, change: Change) -> Result<Applied, Refused> {
+    fn apply_change(&mut self, change: ClusterChange) -> Result<Applied, Refused> {
         match change {
-            Change::Invite {
+            ClusterChange::Invite {
                 hash,
                 made_ms,
                 expires_ms,
                 replaces,
             } => self.invite(hash, made_ms, expires_ms, replaces),
-            Change::RemoveInvite { id } => self.remove_invite(id),
-            Change::Admit(admission) => {
+            ClusterChange::RemoveInvite { id } => self.remove_invite(id),
+            ClusterChange::Admit(admission) => {
                 let applied = self.admit(*admission)?;
                 self.stage_if_manual();
                 Ok(applied)
             }
-            Change::Announce { node, announcement } => self.announce(node, announcement),
-            Change::Alter { node, zone, weight } => self.alter(node, zone, weight),
-            Change::Parting { part, seen } => self.part(&part, seen),
-            Change::Drain { node, drain } => self.drain(node, drain),
-            Change::PauseHandoff { pause } => self.pause(pause),
-            Change::StagePlan => {
+            ClusterChange::Announce { node, announcement } => self.announce(node, announcement),
+            ClusterChange::Alter { node, zone, weight } => self.alter(node, zone, weight),
+            ClusterChange::Parting { part, seen } => self.part(&part, seen),
+            ClusterChange::Drain { node, drain } => self.drain(node, drain),
+            ClusterChange::PauseHandoff { pause } => self.pause(pause),
+            ClusterChange::StagePlan => {
                 let everyone = self.candidates(|_| true);
                 self.stage(Plan::new(&self.layout, everyone));
                 Ok(Applied::Changed)
             }
-            Change::ClearPlan => Ok(self.clear_plan()),
-            Change::CommitPlan {
+            ClusterChange::ClearPlan => Ok(self.clear_plan()),
+            ClusterChange::CommitPlan {
                 version,
                 accept_loss,
             } => self.commit_plan(version, &accept_loss),
-            Change::SetLayoutCommit(layout_commit) => {
+            ClusterChange::SetLayoutCommit(layout_commit) => {
                 Ok(Applied::assign(&mut self.layout_commit, layout_commit))
             }
-            Change::Report {
+            ClusterChange::Report {
                 node,
                 adopted,
                 synced,
             } => self.report(node, adopted, &synced),
-            Change::Lost { node } => {
+            ClusterChange::Lost { node } => {
                 self.member_mut(node)?;
                 if !self.layout.lists(node) {
                     return Ok(Applied::Unchanged);
@@ -99,7 +99,7 @@ impl State {
                 self.layout.lost(node);
                 Ok(Applied::Changed)
             }
-            Change::Recovered { generation } => {
+            ClusterChange::Recovered { generation } => {
                 if generation <= self.generation {
                     return Err(Refused::OldGeneration {
                         given: generation,

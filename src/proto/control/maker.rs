@@ -125,7 +125,7 @@ fn digest(parts: &[&[u8]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::is_revoked;
-    use crate::access::audit::{Attribution, Outcome, Via};
+    use crate::access::audit::{Attribution, AuditOutcome, Via};
     use crate::access::scope::Scope;
     use crate::control::members::Invite;
     use crate::control::{State, Token};
@@ -159,7 +159,7 @@ mod tests {
         };
         state
             .access_audit
-            .push(by, audited.to_owned(), None, Outcome::Made);
+            .push(by, audited.to_owned(), None, AuditOutcome::Made);
         state.invites.insert(1, INVITE);
         state.derive_operations();
         state

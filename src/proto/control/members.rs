@@ -138,7 +138,7 @@ pub enum LayoutCommit {
 
 /// A change of nodes or layout. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum ClusterChange {
     Invite {
         /// SHA-256 of its secret.
         hash: [u8; 32],

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::{AuditAction, Detail};
-use crate::access::audit::{Entry, Outcome, Via};
+use crate::access::audit::{AuditEntry, AuditOutcome, Via};
 use crate::control::State;
 use crate::control::maker::{IssuingAdmin, invite_reference};
 use crate::control::members::Invite;
@@ -48,7 +48,7 @@ impl State {
 }
 
 impl Operations {
-    pub(super) fn follow_change(&mut self, Entry { record, by, .. }: &Entry) {
+    pub(super) fn follow_change(&mut self, AuditEntry { record, by, .. }: &AuditEntry) {
         if record.action == AuditAction::CheckRelease {
             self.checked_release = record.detail.clone().map(|release| (release, by.at_ms));
         } else if [AuditAction::CancelRelease, AuditAction::BeginUpdate].contains(&record.action) {
@@ -61,8 +61,12 @@ impl Operations {
         }
     }
 
-    pub(super) fn follow_access_change(&mut self, entry: &Entry, invites: &BTreeMap<u64, Invite>) {
-        let Entry { record, by, .. } = entry;
+    pub(super) fn follow_access_change(
+        &mut self,
+        entry: &AuditEntry,
+        invites: &BTreeMap<u64, Invite>,
+    ) {
+        let AuditEntry { record, by, .. } = entry;
         self.invite_makers.retain(|id, _| invites.contains_key(id));
         if let Some(Detail::Invite { reference, stamp }) = &record.detail
             && let Some((id, _)) = invites
@@ -79,7 +83,7 @@ impl Operations {
 
         if record.action == AuditAction::Grant && record.resources == [Resource::SITE] {
             self.site_invite_maker = Some((by.via, by.name.clone()));
-        } else if entry.outcome == Outcome::Removed {
+        } else if entry.outcome == AuditOutcome::Removed {
             // A token or user that is created again under the same name must not revive the invite.
             self.site_invite_maker.take_if(|(via, name)| match via {
                 Via::Token => record.resources.contains(&ResourceKind::Token.named(name)),

@@ -92,10 +92,10 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
     let value = strong_value(object)?;
     // Encoding it again excludes a user's value that merely has a field `fence`.
     let is_same =
-        |row: register::Row| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
-    Some(if files::Row::decode(value).is_ok() {
+        |row: register::RegisterRow| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
+    Some(if files::FileMetadata::decode(value).is_ok() {
         Kind::File
-    } else if queue::row::Row::decode(value).is_some() {
+    } else if queue::row::QueueRow::decode(value).is_some() {
         Kind::Queue
     } else if serde_json::from_slice(value).is_ok_and(is_same) {
         Kind::Register

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use crate::access::audit::record::AuditAction;
-use crate::access::audit::{Attribution, Outcome};
+use crate::access::audit::{Attribution, AuditOutcome};
 use crate::control::State;
 use crate::control::members::MemberState;
 use crate::control::migrate::Rule;
@@ -113,9 +113,13 @@ impl State {
         let record = self
             .has_rule(Rule::TypesRecoveryRecords)
             .then(|| AuditAction::Recover.into());
-        self.access_audit
-            .push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
-        self.audit.push(by, what, record, Outcome::Changed);
+        self.access_audit.push(
+            by.clone(),
+            what.clone(),
+            record.clone(),
+            AuditOutcome::Changed,
+        );
+        self.audit.push(by, what, record, AuditOutcome::Changed);
     }
 
     /// Skips every number that lost entries may have issued. They may include earlier recoveries,

@@ -7,7 +7,7 @@ use crate::level::Level;
 use crate::refusal::{Reason, Refused};
 use crate::sources::definition::{Definition, Mode};
 use crate::sources::state::{Put, Source, SourceCommand};
-use crate::tasks::state::{Change, Task, TaskCommand};
+use crate::tasks::state::{Task, TaskChange, TaskCommand};
 
 /// Each source keeps its last runs in the control state, which every node holds in memory.
 const SOURCES_MAX: usize = 100;
@@ -113,7 +113,7 @@ impl State {
         let applied = self.change_tasks(put_task)?;
         match known {
             Some(_) => {}
-            None if paused => drop(self.tasks.apply(Change::Pause.of(&name))?),
+            None if paused => drop(self.tasks.apply(TaskChange::Pause.of(&name))?),
             None => drop(self.tasks.queue_run(&name, at_ms)?),
         }
 

@@ -1,6 +1,6 @@
 //! The control state machine's rules.
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, Chain, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, AuditOutcome, Chain, Via};
 use crate::access::scope::Scope;
 use crate::applied::Applied;
 use crate::control::access::USER_SESSIONS_MAX;
@@ -302,11 +302,11 @@ fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
         .map(|entry| (entry.seq, entry.outcome))
         .collect();
     let outcomes = [
-        Outcome::Made,
-        Outcome::Noted,
-        Outcome::Made,
-        Outcome::Made,
-        Outcome::Removed,
+        AuditOutcome::Made,
+        AuditOutcome::Noted,
+        AuditOutcome::Made,
+        AuditOutcome::Made,
+        AuditOutcome::Removed,
     ];
     assert_eq!(entries, (1..).zip(outcomes).collect::<Vec<_>>());
     assert_eq!(state.audit.verify(), Ok(()));

@@ -32,7 +32,7 @@ pub struct Trust {
 pub struct Replacement {
     /// SHA-256 of the new authority's certificate.
     pub authority: [u8; 32],
-    pub step: Step,
+    pub step: TrustStep,
     /// The members that have made the step durable.
     pub done: BTreeSet<NodeId>,
 }
@@ -40,7 +40,7 @@ pub struct Replacement {
 /// A step in the replacement of the authority. It is stored, so variants are appended, never
 /// reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum TrustStep {
     /// Each member receives the new authority, and trusts both.
     Prepare,
     /// Each member presents certificates of the new authority.
@@ -55,19 +55,16 @@ pub enum Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrustCommand {
     /// Only the node itself sends this.
-    Pin {
-        node: NodeId,
-        key: Vec<u8>,
-    },
+    Pin { node: NodeId, key: Vec<u8> },
     Begin {
         authority: [u8; 32],
-        step: Step,
+        step: TrustStep,
     },
     /// Only the node itself sends this.
     Done {
         node: NodeId,
         authority: [u8; 32],
-        step: Step,
+        step: TrustStep,
     },
 }
 
@@ -77,7 +74,7 @@ pub trait Voucher {
     fn is_signed_by(&self, key: &[u8]) -> bool;
 }
 
-impl Step {
+impl TrustStep {
     pub const ALL: [Self; 4] = [Self::Prepare, Self::Switch, Self::Finish, Self::Cancel];
 
     pub fn name(self) -> &'static str {
@@ -192,12 +189,12 @@ impl State {
             .replacement
             .as_ref()
             .is_none_or(|replacement| {
-                replacement.step != Step::Switch || replacement.authority == authority
+                replacement.step != TrustStep::Switch || replacement.authority == authority
             })
     }
 
     /// Whether this step may begin, or has begun.
-    pub fn check_step(&self, step: Step) -> Result<(), Refused> {
+    pub fn check_step(&self, step: TrustStep) -> Result<(), Refused> {
         let refuse = |why: &str| Err(Reason::Conflict.because(why));
         let last = self
             .sections
@@ -207,29 +204,29 @@ impl State {
             .map(|replacement| replacement.step);
         let (behind, what) = match (last, step) {
             _ if last == Some(step) => return Ok(()),
-            (Some(Step::Prepare), Step::Cancel) => return Ok(()),
+            (Some(TrustStep::Prepare), TrustStep::Cancel) => return Ok(()),
             // The new authority's key must reach only machines whose own key is pinned.
-            (_, Step::Prepare)
+            (_, TrustStep::Prepare)
                 if !self.sections.trust.is_enforced && !self.unpinned().is_empty() =>
             {
                 (self.unpinned(), "pin its key")
             }
-            (None | Some(Step::Finish | Step::Cancel), Step::Prepare)
-            | (Some(Step::Prepare), Step::Switch)
-            | (Some(Step::Switch), Step::Finish) => {
+            (None | Some(TrustStep::Finish | TrustStep::Cancel), TrustStep::Prepare)
+            | (Some(TrustStep::Prepare), TrustStep::Switch)
+            | (Some(TrustStep::Switch), TrustStep::Finish) => {
                 (self.behind_in_replacement(), "do the previous step")
             }
-            (Some(Step::Prepare), _) => {
+            (Some(TrustStep::Prepare), _) => {
                 return refuse(
                     "the machines still use the old authority; run `ringfort ca switch` first",
                 );
             }
-            (Some(Step::Switch), _) => {
+            (Some(TrustStep::Switch), _) => {
                 return refuse(
                     "the machines use the new authority already; run `ringfort ca finish`",
                 );
             }
-            (None | Some(Step::Finish | Step::Cancel), _) => {
+            (None | Some(TrustStep::Finish | TrustStep::Cancel), _) => {
                 return refuse("no replacement is open; `ringfort ca prepare` begins one");
             }
         };
@@ -283,18 +280,18 @@ impl State {
         }
     }
 
-    fn begin_step(&mut self, authority: [u8; 32], step: Step) -> Result<Applied, Refused> {
+    fn begin_step(&mut self, authority: [u8; 32], step: TrustStep) -> Result<Applied, Refused> {
         self.check_step(step)?;
         match &self.sections.trust.replacement {
             Some(last) if last.step == step => return Ok(Applied::Unchanged),
-            Some(last) if (last.authority == authority) == (step == Step::Prepare) => {
+            Some(last) if (last.authority == authority) == (step == TrustStep::Prepare) => {
                 return Err(Reason::Conflict
                     .because("another replacement came in between; see `ringfort ca status`"));
             }
             Some(_) | None => {}
         }
 
-        if step == Step::Switch {
+        if step == TrustStep::Switch {
             // Unused invites name the old authority, so they can no longer admit a node.
             self.invites.retain(|_, invite| invite.used_by.is_some());
         }

@@ -57,7 +57,7 @@ pub struct Rollout {
     /// When the rollout began, by the wall clock.
     pub begun_ms: u64,
     pub stage: Stage,
-    pub machines: BTreeMap<NodeId, Progress>,
+    pub machines: BTreeMap<NodeId, MachineProgress>,
 }
 
 /// Stored: variants are appended, never reordered.
@@ -72,7 +72,7 @@ pub enum Stage {
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Progress {
+pub enum MachineProgress {
     /// The machine has the release and can run it.
     Ready,
     /// The machine is restarting, or is on probation.
@@ -109,7 +109,7 @@ pub enum UpdateCommand {
         node: NodeId,
         /// The `begun_ms` of the rollout that is meant, which may have been replaced.
         of_ms: u64,
-        progress: Progress,
+        progress: MachineProgress,
     },
 }
 
@@ -139,7 +139,7 @@ pub struct Local<'a> {
 pub enum Action {
     Wait,
     Fetch,
-    Report(Progress),
+    Report(MachineProgress),
     /// Restart with the release.
     Switch,
     /// Restart with the previous release, because the new one crashed at every start on that
@@ -191,7 +191,7 @@ impl Rollout {
         let leaves_next = || {
             let runs_bad_release = |(id, member): &(&NodeId, &Member)| {
                 let is_out = local.down.contains(id)
-                    || matches!(self.machines.get(id), Some(Progress::Failed { .. }));
+                    || matches!(self.machines.get(id), Some(MachineProgress::Failed { .. }));
                 member.state != MemberState::Removed && member.release == local.running && !is_out
             };
             let is_first = members
@@ -205,10 +205,10 @@ impl Rollout {
         };
 
         match self.machines.get(&node) {
-            Some(Progress::Failed { .. }) => Action::Wait,
-            Some(Progress::Updated { .. }) if is_done => match self.crash_loop(members) {
+            Some(MachineProgress::Failed { .. }) => Action::Wait,
+            Some(MachineProgress::Updated { .. }) if is_done => match self.crash_loop(members) {
                 Some(_) if !local.has_previous && self.previous(local.running).is_some() => {
-                    Action::Report(Progress::Failed {
+                    Action::Report(MachineProgress::Failed {
                         reason: format!("it does not have {} to go back to", self.before),
                     })
                 }
@@ -216,25 +216,25 @@ impl Rollout {
                 Some(_) | None => Action::Wait,
             },
             _ if is_done && (local.on_probation || !local.is_well) => Action::Wait,
-            _ if is_done => Action::Report(Progress::Updated {
+            _ if is_done => Action::Report(MachineProgress::Updated {
                 away_ms: 0,
                 failed: 0,
             }),
-            Some(Progress::Away) => match local.refused {
-                Some(reason) => Action::Report(Progress::Failed {
+            Some(MachineProgress::Away) => match local.refused {
+                Some(reason) => Action::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 }),
                 None => Action::Switch,
             },
-            Some(Progress::Updated { .. } | Progress::Ready)
+            Some(MachineProgress::Updated { .. } | MachineProgress::Ready)
                 if let Some(reason) = local.refused =>
             {
-                Action::Report(Progress::Failed {
+                Action::Report(MachineProgress::Failed {
                     reason: reason.to_owned(),
                 })
             }
             // In a rollback, `next_machine` would wait until the machines that are down are ready.
-            Some(Progress::Ready)
+            Some(MachineProgress::Ready)
                 if local.has_release
                     && self.is_back
                     && self.stage == Stage::Going
@@ -246,17 +246,17 @@ impl Rollout {
                     Action::Wait
                 }
             }
-            Some(Progress::Ready) if local.has_release => {
+            Some(MachineProgress::Ready) if local.has_release => {
                 let may_restart = self.next_machine(members) == Some(node)
                     && local.is_well
                     && local.others_are_well;
                 if may_restart {
-                    Action::Report(Progress::Away)
+                    Action::Report(MachineProgress::Away)
                 } else {
                     Action::Wait
                 }
             }
-            _ if local.has_release => Action::Report(Progress::Ready),
+            _ if local.has_release => Action::Report(MachineProgress::Ready),
             // A machine that joined later may run any release.
             _ if self.stage == Stage::Finished && self.file.is_none() => Action::Wait,
             _ => Action::Fetch,
@@ -281,7 +281,7 @@ impl Rollout {
                 .get(node)
                 .is_some_and(|member| member.state != MemberState::Removed)
         };
-        let crashed = |progress: &Progress| matches!(progress, Progress::Failed { reason } if reason.contains(CRASH_LOOP));
+        let crashed = |progress: &MachineProgress| matches!(progress, MachineProgress::Failed { reason } if reason.contains(CRASH_LOOP));
         self.machines
             .iter()
             .find(|(node, progress)| is_member(*node) && crashed(progress))
@@ -291,9 +291,14 @@ impl Rollout {
     /// The first machine that is not updated, once all are ready or updated.
     pub fn next_machine(&self, members: &BTreeMap<NodeId, Member>) -> Option<NodeId> {
         let current_members = || without_removed(members).map(|(node, _)| node);
-        let is_updated =
-            |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Updated { .. }));
-        let is_ready = |node: &NodeId| matches!(self.machines.get(node), Some(Progress::Ready));
+        let is_updated = |node: &NodeId| {
+            matches!(
+                self.machines.get(node),
+                Some(MachineProgress::Updated { .. })
+            )
+        };
+        let is_ready =
+            |node: &NodeId| matches!(self.machines.get(node), Some(MachineProgress::Ready));
 
         if self.stage == Stage::Paused
             || !current_members().all(|node| is_updated(&node) || is_ready(&node))
@@ -310,7 +315,7 @@ impl Rollout {
 
         // A machine that is restarting must come back first.
         self.machines
-            .retain(|_, progress| *progress == Progress::Away);
+            .retain(|_, progress| *progress == MachineProgress::Away);
 
         self.is_back = true;
         self.begun_ms = at_ms;
@@ -318,8 +323,12 @@ impl Rollout {
     }
 
     pub fn is_complete(&self, members: &BTreeMap<NodeId, Member>) -> bool {
-        without_removed(members)
-            .all(|(node, _)| matches!(self.machines.get(&node), Some(Progress::Updated { .. })))
+        without_removed(members).all(|(node, _)| {
+            matches!(
+                self.machines.get(&node),
+                Some(MachineProgress::Updated { .. })
+            )
+        })
     }
 }
 
@@ -356,7 +365,7 @@ impl State {
             command,
             UpdateCommand::RollBack { .. }
                 | UpdateCommand::Report {
-                    progress: Progress::Failed { .. },
+                    progress: MachineProgress::Failed { .. },
                     ..
                 }
         );
@@ -374,7 +383,7 @@ impl State {
                 }
                 rollout
                     .machines
-                    .retain(|_, progress| !matches!(progress, Progress::Failed { .. }));
+                    .retain(|_, progress| !matches!(progress, MachineProgress::Failed { .. }));
             }
             // A repeated request changes nothing.
             UpdateCommand::RollBack { .. } if rollout.is_back && !is_finished => {
@@ -395,13 +404,13 @@ impl State {
                 progress,
             } => {
                 if of_ms != rollout.begun_ms
-                    || progress == Progress::Away
+                    || progress == MachineProgress::Away
                         && rollout.next_machine(&self.members) != Some(node)
                 {
                     return refuse("the update has gone on meanwhile");
                 }
 
-                let is_updated = matches!(progress, Progress::Updated { .. });
+                let is_updated = matches!(progress, MachineProgress::Updated { .. });
                 rollout.machines.insert(node, progress);
                 if is_updated && release::is_newer(&rollout.release, &self.update.newest) {
                     self.update.newest.clone_from(&rollout.release);
@@ -504,21 +513,21 @@ impl UpdateCommand {
             Self::RollBack { .. } => "rolls the update back".to_owned(),
             Self::Finish => "finishes the update".to_owned(),
             Self::Report {
-                progress: Progress::Ready,
+                progress: MachineProgress::Ready,
                 ..
             } => "has the release, and can run it".to_owned(),
             Self::Report {
-                progress: Progress::Away,
+                progress: MachineProgress::Away,
                 ..
             } => "restarts with the release".to_owned(),
             Self::Report {
-                progress: Progress::Updated { away_ms, failed },
+                progress: MachineProgress::Updated { away_ms, failed },
                 ..
             } => {
                 format!("runs the release: {away_ms} ms away, {failed} requests failed")
             }
             Self::Report {
-                progress: Progress::Failed { reason },
+                progress: MachineProgress::Failed { reason },
                 ..
             } => format!("gives the release up: {reason}"),
         }

@@ -36,7 +36,7 @@ pub struct Present {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum VoterChange {
     AddLearner(NodeId),
     /// Sets the voters. Former voters become learners.
     SetVoters(BTreeSet<NodeId>),
@@ -58,16 +58,16 @@ pub fn next_change(
     down_ms: &BTreeMap<NodeId, u64>,
     present: &Present,
     leader: NodeId,
-) -> Option<Change> {
+) -> Option<VoterChange> {
     let voters = present.voters.last()?;
     if present.voters.len() > 1 {
         // Completes a change that its leader left unfinished.
-        return Some(Change::SetVoters(voters.clone()));
+        return Some(VoterChange::SetVoters(voters.clone()));
     }
 
     let new = |node: &&NodeId| !voters.contains(node) && !present.learners.contains(node);
     if let Some(node) = members.keys().find(new) {
-        return Some(Change::AddLearner(*node));
+        return Some(VoterChange::AddLearner(*node));
     }
 
     let target = VoterSelection {
@@ -78,14 +78,14 @@ pub fn next_change(
     }
     .target(voters);
     if target != *voters {
-        return Some(Change::SetVoters(target));
+        return Some(VoterChange::SetVoters(target));
     }
 
     present
         .learners
         .iter()
         .find(|node| !members.contains_key(node))
-        .map(|node| Change::Remove(*node))
+        .map(|node| VoterChange::Remove(*node))
 }
 
 struct VoterSelection<'a> {

@@ -1,6 +1,6 @@
 //! The rules of a file's row, and its stored form.
 
-use super::{Chunk, Edit, Extent, Precondition, Refusal, Row, UploadId, Version};
+use super::{Chunk, Edit, Extent, FileMetadata, Precondition, Refusal, UploadId, Version};
 use super::{
     KEY_BYTES_MAX, REPLACED_VERSIONS_MAX, UPLOAD_STALL_TIMEOUT_MS, UPLOADS_MAX,
     VERSION_RETENTION_MS,
@@ -22,12 +22,12 @@ fn extent(id: u8) -> Extent {
     version(id).extent()
 }
 
-fn begun(row: &Row, id: u8) -> Row {
+fn begun(row: &FileMetadata, id: u8) -> FileMetadata {
     row.with_edit(&Edit::Begin(extent(id), Precondition::default()), 0)
         .unwrap()
 }
 
-fn stored(row: &Row, id: u8) -> Row {
+fn stored(row: &FileMetadata, id: u8) -> FileMetadata {
     begun(row, id)
         .with_edit(&Edit::Commit(version(id), Precondition::default()), 0)
         .unwrap()
@@ -35,7 +35,7 @@ fn stored(row: &Row, id: u8) -> Row {
 
 #[test]
 fn a_stalled_upload_is_dropped_and_never_returns() {
-    let row = begun(&Row::default(), 1)
+    let row = begun(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 10)
         .unwrap();
     assert!(!row.has_expired(UPLOAD_STALL_TIMEOUT_MS));
@@ -56,7 +56,7 @@ fn a_stalled_upload_is_dropped_and_never_returns() {
 
 #[test]
 fn an_entry_from_a_clock_far_ahead_expires() {
-    let row = begun(&Row::default(), 1)
+    let row = begun(&FileMetadata::default(), 1)
         .with_edit(&Edit::Renew(UploadId(1)), 1000 * VERSION_RETENTION_MS)
         .unwrap();
     assert!(row.has_expired(0));
@@ -64,7 +64,7 @@ fn an_entry_from_a_clock_far_ahead_expires() {
 
 #[test]
 fn an_abort_after_the_commit_changes_nothing() {
-    let row = stored(&stored(&Row::default(), 1), 2);
+    let row = stored(&stored(&FileMetadata::default(), 1), 2);
     for id in [1, 2] {
         assert_eq!(
             row.with_edit(&Edit::Abort(UploadId(id)), 0).as_ref(),
@@ -75,7 +75,9 @@ fn an_abort_after_the_commit_changes_nothing() {
 
 #[test]
 fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
-    let pinned = stored(&Row::default(), 1).with_edit(&Edit::Pin, 0).unwrap();
+    let pinned = stored(&FileMetadata::default(), 1)
+        .with_edit(&Edit::Pin, 0)
+        .unwrap();
     let row = (2..=20).fold(pinned, |row, id| stored(&row, id));
     assert_eq!(
         (2..20).filter(|id| row.refers_to(UploadId(*id))).count(),
@@ -87,13 +89,13 @@ fn only_a_pinned_version_outlives_many_replacements_and_a_delete() {
     assert_eq!(deleted.extents().collect::<Vec<_>>(), [extent(1)]);
     assert_eq!(
         deleted.with_edit(&Edit::Expire, VERSION_RETENTION_MS),
-        Ok(Row::default())
+        Ok(FileMetadata::default())
     );
 }
 
 #[test]
 fn a_condition_is_checked_again_at_the_commit() {
-    let row = stored(&begun(&stored(&Row::default(), 1), 2), 3);
+    let row = stored(&begun(&stored(&FileMetadata::default(), 1), 2), 3);
     let matching = |id| Precondition {
         if_match: Some(vec![version(id).etag()]),
         if_absent: false,
@@ -122,7 +124,7 @@ fn a_condition_is_checked_again_at_the_commit() {
 fn unfinished_uploads_are_limited() {
     let row = (0..)
         .take(UPLOADS_MAX)
-        .fold(Row::default(), |row, id| begun(&row, id));
+        .fold(FileMetadata::default(), |row, id| begun(&row, id));
     assert_eq!(
         row.with_edit(&Edit::Begin(extent(99), Precondition::default()), 0),
         Err(Refusal::TooManyUploads)
@@ -131,7 +133,7 @@ fn unfinished_uploads_are_limited() {
 
 #[test]
 fn the_stored_forms_stay_as_they_were_released() {
-    let row = begun(&stored(&stored(&Row::default(), 1), 2), 3)
+    let row = begun(&stored(&stored(&FileMetadata::default(), 1), 2), 3)
         .with_edit(&Edit::Pin, 7)
         .unwrap();
     let chunk = Chunk {
@@ -144,7 +146,7 @@ fn the_stored_forms_stay_as_they_were_released() {
         format!("{}\n{}\n", codec::hex(&bytes), codec::hex(key.as_bytes())),
         include_str!("golden_v1.hex")
     );
-    assert_eq!(Row::decode(&bytes).unwrap(), row);
+    assert_eq!(FileMetadata::decode(&bytes).unwrap(), row);
     let longest = Key::new(vec![0xff; KEY_BYTES_MAX]).unwrap();
     assert_eq!(
         Chunk::parse(chunk.key(&longest).unwrap().as_bytes()),

@@ -38,7 +38,7 @@ pub enum Input {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Effect {
+pub enum ForwardEffect {
     Ask(NodeId),
     /// The write was rejected, or no owner or no time is left.
     GiveUp {
@@ -61,7 +61,7 @@ pub struct Forward {
     overdue_deadline_ms: u64,
     deadline_ms: u64,
     next_at_ms: u64,
-    effect: Option<Effect>,
+    effect: Option<ForwardEffect>,
     is_finished: bool,
     is_once: bool,
 }
@@ -103,7 +103,7 @@ impl Forward {
                 self.owners_tried += 1;
                 self.received = false;
                 self.next_at_ms = self.deadline_ms.min(now_ms + RECEIVED_MS);
-                self.effect = Some(Effect::Ask(owner));
+                self.effect = Some(ForwardEffect::Ask(owner));
             }
             Some(_) | None if self.is_overdue && now_ms < self.overdue_deadline_ms => {
                 self.next_at_ms = self.overdue_deadline_ms
@@ -115,7 +115,7 @@ impl Forward {
     fn give_up(&mut self) {
         self.is_finished = true;
         // An earlier owner may have applied the write, whatever the last one reports.
-        self.effect = Some(Effect::GiveUp {
+        self.effect = Some(ForwardEffect::GiveUp {
             perhaps_done: self.perhaps_done,
         });
     }
@@ -147,7 +147,7 @@ impl Forward {
         }
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect> {
+    pub fn poll_effect(&mut self) -> Option<ForwardEffect> {
         self.effect.take()
     }
 
@@ -172,24 +172,24 @@ impl Forward {
 
 #[cfg(test)]
 mod tests {
-    use super::{Effect, Forward, Input, RECEIVED_MS};
+    use super::{Forward, ForwardEffect, Input, RECEIVED_MS};
     use ringfort_base::id::NodeId;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
-    const PERHAPS_DONE: Effect = Effect::GiveUp { perhaps_done: true };
-    const NOT_DONE: Effect = Effect::GiveUp {
+    const PERHAPS_DONE: ForwardEffect = ForwardEffect::GiveUp { perhaps_done: true };
+    const NOT_DONE: ForwardEffect = ForwardEffect::GiveUp {
         perhaps_done: false,
     };
 
     #[test]
     fn a_silent_owner_times_out_with_an_unknown_result() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
-        assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
         forward.handle_timeout(RECEIVED_MS - 1);
         assert_eq!(forward.poll_effect(), None);
         forward.handle_timeout(RECEIVED_MS);
-        assert_eq!(forward.poll_effect(), Some(Effect::Ask(B)));
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(B)));
         forward.handle(A, Input::NotDone, 110);
         assert_eq!(forward.poll_effect(), None, "it was given up");
         forward.handle(B, Input::NotDone, 120);
@@ -207,7 +207,7 @@ mod tests {
     fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
         let late = || {
             let mut forward = Forward::new(vec![A], 0, 10_000);
-            assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
+            assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(A)));
             forward.handle_timeout(RECEIVED_MS);
             assert_eq!(
                 (forward.poll_effect(), forward.poll_timeout()),
@@ -257,7 +257,7 @@ mod tests {
     fn who_has_taken_it_and_stored_nothing_leaves_it_to_the_next_one() {
         let mut forward = Forward::new(vec![A, B], 0, 1000);
         for owner in [A, B] {
-            assert_eq!(forward.poll_effect(), Some(Effect::Ask(owner)));
+            assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(owner)));
             forward.handle(owner, Input::Received, 1);
             forward.handle(owner, Input::Undone, 2);
         }
@@ -271,7 +271,7 @@ mod tests {
         forward.handle(A, Input::Received, 100);
         assert_eq!(forward.poll_timeout(), Some(550));
         forward.handle_timeout(550);
-        assert_eq!(forward.poll_effect(), Some(Effect::Ask(B)));
+        assert_eq!(forward.poll_effect(), Some(ForwardEffect::Ask(B)));
         forward.handle(B, Input::Received, 560);
         assert_eq!(forward.poll_timeout(), Some(780));
         forward.handle_timeout(1000);

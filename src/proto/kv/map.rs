@@ -28,11 +28,11 @@ use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::edit::Write;
-use self::patch::{Change, Fault, Patch};
+use self::patch::{Fault, FieldChange, Patch};
 use self::record::{Field, Part, Shape};
 use self::retries::Side;
 use super::causal::{Actor, Context, Dot};
-use super::object::apply::{self, Outcome, Refusal};
+use super::object::apply::{self, ApplyOutcome, Refusal};
 use super::object::{
     Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update,
 };
@@ -64,14 +64,14 @@ pub enum KeyedAdds {
 
 /// What the second sibling holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-struct Record {
+struct MapRecord {
     #[serde(with = "record::flat")]
     root: Field,
     /// The expiry set by the latest write that was not a deletion, with that write's stamp.
     ends: Option<(Stamp, Option<u64>)>,
 }
 
-impl Record {
+impl MapRecord {
     fn of(object: &Object) -> Option<Self> {
         let Content::Value { body, .. } = &object.siblings.get(1)?.content else {
             return None;
@@ -145,23 +145,23 @@ pub fn top(object: &Object) -> Option<(Stamp, Dot)> {
         .then_some((items.stamp, items.dot))
 }
 
-pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome {
-    let mut record = Record::of(old).unwrap_or_default();
+pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> ApplyOutcome {
+    let mut record = MapRecord::of(old).unwrap_or_default();
     let digest = apply::digest(update);
     match old
         .ops
         .iter()
         .find(|seen| seen.id == update.op && mint.memory.holds(seen))
     {
-        Some(seen) if seen.digest != digest => return Outcome::Refused(Refusal::OpReused),
+        Some(seen) if seen.digest != digest => return ApplyOutcome::Refused(Refusal::OpReused),
         Some(seen) => {
-            return Outcome::Duplicate {
+            return ApplyOutcome::Duplicate {
                 context: record.root.context_within(&old.context),
                 stamp: seen.stamp,
             };
         }
         None if update.condition != Condition::None => {
-            return Outcome::Refused(Refusal::ConditionOnMap);
+            return ApplyOutcome::Refused(Refusal::ConditionOnMap);
         }
         None => {}
     }
@@ -221,7 +221,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
         body_of(old, now_ms).map_or(0, <[u8]>::len),
     ) {
         Ok(json) => json,
-        Err(refusal) => return Outcome::Refused(refusal),
+        Err(refusal) => return ApplyOutcome::Refused(refusal),
     };
     if update.action != Action::Delete {
         record.ends = Some((
@@ -233,7 +233,7 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
     let mut context = old.context.clone();
     context.add_run(dot);
     let client_context = record.root.context_within(&context);
-    Outcome::Applied {
+    ApplyOutcome::Applied {
         object: Object {
             context,
             siblings: record.siblings(json, (stamp, dot)),
@@ -300,14 +300,14 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
         (true, ..) | (.., None) => a.siblings.clone(),
         (_, true, _) => b.siblings.clone(),
         (false, false, Some(top)) => {
-            let [one, other] = [a, b].map(|side| Record::of(side).unwrap_or_default());
+            let [one, other] = [a, b].map(|side| MapRecord::of(side).unwrap_or_default());
             let copies = retries::copies(&ops);
             let [this_side, other_side] = [a, b].map(|side| Side {
                 context: &side.context,
                 copies: &copies,
             });
             let root = Field::merge((one.root, this_side), (other.root, other_side));
-            let record = Record {
+            let record = MapRecord {
                 root,
                 ends: one.ends.max(other.ends),
             };
@@ -327,7 +327,7 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
 /// The context that a client gets as `Ringfort-Context`. One that would be too long is empty, which
 /// counts as no read.
 pub fn client_context(object: &Object) -> Context {
-    Record::of(object)
+    MapRecord::of(object)
         .unwrap_or_default()
         .root
         .context_within(&object.context)
@@ -335,7 +335,7 @@ pub fn client_context(object: &Object) -> Context {
 
 /// Validates a record from another cluster.
 pub fn is_sound(object: &Object) -> bool {
-    let Some((record, top)) = Record::of(object).zip(top(object)) else {
+    let Some((record, top)) = MapRecord::of(object).zip(top(object)) else {
         return false;
     };
     let json = record.root.json();
@@ -349,7 +349,7 @@ pub fn is_sound(object: &Object) -> bool {
 
 /// The record for a site below format level 4, which cannot read the notes of [`KeyedAdds`].
 pub fn without_notes(object: Object) -> Object {
-    let Some((mut record, top)) = Record::of(&object).zip(top(&object)) else {
+    let Some((mut record, top)) = MapRecord::of(&object).zip(top(&object)) else {
         return object;
     };
     record.root.retain_adds(&|_| false, false);
@@ -362,7 +362,7 @@ pub fn without_notes(object: Object) -> Object {
 /// Whether a record contains an integer that was set, and whether it contains an add.
 pub fn counter_parts(object: &Object) -> (bool, bool) {
     let mut parts = (false, false);
-    Record::of(object)
+    MapRecord::of(object)
         .unwrap_or_default()
         .root
         .visit(&mut |item| {
@@ -381,7 +381,7 @@ pub fn resets_kept_until_ms(object: &Object) -> Option<u64> {
         return None;
     }
     let mut latest = None;
-    Record::of(object)?.root.visit(&mut |item| {
+    MapRecord::of(object)?.root.visit(&mut |item| {
         if matches!(item.part, Part::Reset { .. }) {
             latest = latest.max(Some(item.stamp));
         }
@@ -463,7 +463,7 @@ pub(super) fn restored(
         },
         body,
     )?;
-    let record = Record {
+    let record = MapRecord {
         root,
         ends: Some((stamp, ends_ms)),
     };
@@ -527,7 +527,7 @@ pub fn split(json: &str, names: &BTreeSet<String>) -> (String, Patch) {
         .partition(|(name, _)| names.contains(name));
     let edits = strong
         .into_iter()
-        .map(|(name, value)| (vec![name], Change::Set(value.get().to_owned())))
+        .map(|(name, value)| (vec![name], FieldChange::Set(value.get().to_owned())))
         .collect();
     (
         serde_json::to_string(&merged).unwrap_or_default(),

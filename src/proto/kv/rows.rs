@@ -159,9 +159,9 @@ pub struct RowsRequest {
     pub depth: Depth,
 }
 
-/// A row on the wire. [`Row::open`] validates it.
+/// A row on the wire. [`WireRow::open`] validates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct WireRow {
     key: Blob,
     held: Held,
 }
@@ -176,8 +176,8 @@ enum Held {
     Whole(Sealed),
 }
 
-impl Row {
-    pub fn of(entry: &Entry, depth: Depth) -> Self {
+impl WireRow {
+    pub fn of(entry: &KeyedObject, depth: Depth) -> Self {
         let held = match depth {
             Depth::Brief => Held::Brief {
                 object: entry.object.clone(),
@@ -198,7 +198,7 @@ impl Row {
     }
 
     /// Validates the row and converts it to an entry. Returns `None` if it is invalid.
-    pub fn open(self, bucket: BucketId) -> Option<Entry> {
+    pub fn open(self, bucket: BucketId) -> Option<KeyedObject> {
         let key = Key::new(self.key.0.into()).ok()?;
         let index_key = IndexKey::new(bucket, &key);
         match self.held {
@@ -210,14 +210,14 @@ impl Row {
                     .map(|sibling| sibling.dot)
                     .zip(sizes)
                     .collect();
-                fits.then_some(Entry {
+                fits.then_some(KeyedObject {
                     key: index_key,
                     object,
                     sizes,
                     is_doubtful: false,
                 })
             }
-            Held::Whole(sealed) => Some(Entry {
+            Held::Whole(sealed) => Some(KeyedObject {
                 object: sealed.open(&index_key).ok()?,
                 key: index_key,
                 sizes: Vec::new(),
@@ -229,7 +229,7 @@ impl Row {
 
 /// A key with its object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct KeyedObject {
     pub key: IndexKey,
     /// A brief entry omits the bodies.
     pub object: Object,
@@ -243,7 +243,7 @@ pub struct Entry {
 /// The maximum encoded size of an actor with a counter.
 const DOT_BYTES: usize = 32;
 
-impl Entry {
+impl KeyedObject {
     /// Keeps only what is needed to merge the object and to list it.
     pub fn brief(key: IndexKey, mut object: Object, kind: Kind) -> Self {
         let mut sizes = Vec::with_capacity(object.siblings.len());
@@ -430,9 +430,9 @@ pub fn plan(
 pub struct UnexpectedRows;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum RowsStep {
     /// The next entry, which may be deleted.
-    Entry(Box<Entry>),
+    Entry(Box<KeyedObject>),
     /// An owner must send more rows first: see [`RowMerger::wanted`].
     NeedsRows,
     End,
@@ -449,7 +449,7 @@ pub struct RowMerger {
 #[derive(Debug, Clone)]
 struct Stream {
     partitions: Partitions,
-    ready: VecDeque<Entry>,
+    ready: VecDeque<KeyedObject>,
     after: Vec<u8>,
     more: bool,
 }
@@ -486,7 +486,7 @@ impl RowMerger {
     pub fn take(
         &mut self,
         from: NodeId,
-        rows: Vec<Entry>,
+        rows: Vec<KeyedObject>,
         more: bool,
     ) -> Result<(), UnexpectedRows> {
         let stream = self.streams.get_mut(&from).ok_or(UnexpectedRows)?;
@@ -513,15 +513,15 @@ impl RowMerger {
     }
 
     /// The next key, merged from all owners that were asked for it.
-    pub fn step(&mut self) -> Step {
+    pub fn step(&mut self) -> RowsStep {
         if self.streams.values().any(Stream::needs_rows) {
-            return Step::NeedsRows;
+            return RowsStep::NeedsRows;
         }
 
         let heads = self
             .streams
             .values()
-            .filter_map(|stream| stream.ready.front().map(Entry::key));
+            .filter_map(|stream| stream.ready.front().map(KeyedObject::key));
         let first = heads.reduce(|one, other| {
             if self.way.is_before(other, one) {
                 other
@@ -530,10 +530,10 @@ impl RowMerger {
             }
         });
         let Some(first) = first.map(<[u8]>::to_vec) else {
-            return Step::End;
+            return RowsStep::End;
         };
 
-        let mut merged = None::<Entry>;
+        let mut merged = None::<KeyedObject>;
         let mut copies = 0;
         for stream in self.streams.values_mut() {
             if let Some(entry) = stream.ready.pop_front_if(|entry| entry.key() == first) {
@@ -555,7 +555,7 @@ impl RowMerger {
             entry.is_doubtful |=
                 copies < sources.count() || cell::settled(Some(&entry.object)).is_none();
         }
-        merged.map_or(Step::End, |entry| Step::Entry(Box::new(entry)))
+        merged.map_or(RowsStep::End, |entry| RowsStep::Entry(Box::new(entry)))
     }
 }
 

@@ -2,8 +2,8 @@
 //! Every node takes these steps, and repeating one changes nothing. They are commands that release
 //! 0.5.0 applies in the same way, because a peer may run it.
 
-use crate::control::members::{Announcement, Change, Member};
-use crate::control::update::{Progress, Rollout, UpdateCommand};
+use crate::control::members::{Announcement, ClusterChange, Member};
+use crate::control::update::{MachineProgress, Rollout, UpdateCommand};
 use crate::control::{Command, State};
 use crate::level::Level;
 use ringfort_base::id::NodeId;
@@ -60,7 +60,7 @@ pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseS
             release: OLDEST_PEER.to_owned(),
             name: None,
         };
-        return RaiseStep::Propose(Command::Cluster(Change::Announce {
+        return RaiseStep::Propose(Command::Cluster(ClusterChange::Announce {
             node: *node,
             announcement,
         }));
@@ -103,12 +103,17 @@ fn close_update(
 
     // A serving member reports for itself. `update finish` on that member needs the reports of the
     // others.
-    let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
+    let is_updated = |node| {
+        matches!(
+            rollout.machines.get(&node),
+            Some(MachineProgress::Updated { .. })
+        )
+    };
     if let Some((node, _)) = state
         .current_members()
         .find(|member| !is_updated(member.0) && !still_serves(member))
     {
-        let progress = Progress::Updated {
+        let progress = MachineProgress::Updated {
             away_ms: 0,
             failed: 0,
         };

@@ -9,7 +9,7 @@ use crate::control::members::tests::begun;
 use crate::control::schemas::SchemaCommand;
 use crate::control::tests::fixtures::{admit_two_nodes, assert_stored_end};
 use crate::control::update::preflight::{self, Unsupported};
-use crate::control::update::{Progress, Rollout, Stage, Update, UpdateCommand};
+use crate::control::update::{MachineProgress, Rollout, Stage, Update, UpdateCommand};
 use crate::control::{Command, State};
 use crate::kv::index;
 use crate::level::{Format, Level};
@@ -121,7 +121,7 @@ fn the_way_back_of_serving_members_stays_open_until_an_operator_closes_it() {
     announce(&mut state, &[1, 2], "0.5.0");
     announce(&mut state, &[3], release::own());
     for node in [NodeId(1), NodeId(2)] {
-        let progress = Progress::Updated {
+        let progress = MachineProgress::Updated {
             away_ms: 0,
             failed: 0,
         };
@@ -322,16 +322,16 @@ const MACHINES: &str = "04010002010302ae0301040303626164";
 /// A rollout in each of its stages is stored with these bytes in the control state.
 #[test]
 fn an_update_is_stored_in_these_bytes() {
-    let away = Progress::Updated {
+    let away = MachineProgress::Updated {
         away_ms: 430,
         failed: 1,
     };
-    let failed = Progress::Failed {
+    let failed = MachineProgress::Failed {
         reason: "bad".to_owned(),
     };
     let machines = [
-        (NodeId(1), Progress::Ready),
-        (NodeId(2), Progress::Away),
+        (NodeId(1), MachineProgress::Ready),
+        (NodeId(2), MachineProgress::Away),
         (NodeId(3), away),
         (NodeId(4), failed),
     ];

@@ -9,12 +9,12 @@ use crate::kv::causal::{Context, Dot};
 use crate::kv::map;
 use crate::kv::object::apply::{Refusal, digest_of};
 use crate::kv::object::{Action, Condition, Content, Memory, Object, SeenOp, Sibling, Stamp};
-use crate::kv::strong::cell::{Ballot, State};
+use crate::kv::strong::cell::{Ballot, CellState};
 use crate::kv::strong::outbox::Trim;
 use crate::mutant::Mutant;
 use crate::queue::id::Tag;
-use crate::queue::row::Row;
-use crate::queue::step::{JobCommand, Reply, Step, TargetJobs};
+use crate::queue::row::QueueRow;
+use crate::queue::step::{JobCommand, QueueStep, Reply, TargetJobs};
 use crate::sink_id::SinkId;
 use ringfort_base::id::OpId;
 
@@ -34,12 +34,12 @@ pub enum Operation {
         name: Option<OpId>,
     },
     Trim(Trim),
-    Queue(Box<Step>),
+    Queue(Box<QueueStep>),
 }
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum OperationOutcome {
     Found(Option<Sibling>),
     /// The version that this try or an earlier one created.
     Written {
@@ -67,7 +67,7 @@ pub struct Request {
     /// The first proposal in which it changed the state, and all later ones. Any one of them may
     /// have taken effect. Each is named by its first version, which has the dot of its ballot and
     /// at least its stamp.
-    pub(super) tried: Vec<(Ballot, Outcome)>,
+    pub(super) tried: Vec<(Ballot, OperationOutcome)>,
 }
 
 /// The clock by which a state remembers proposals and idempotency keys, and for how long.
@@ -90,7 +90,7 @@ pub struct ProposalContext {
 /// What a state shows about a request's earlier tries.
 pub(super) enum EarlierTries {
     NoEffect,
-    TookEffect(Outcome),
+    TookEffect(OperationOutcome),
     Unknown,
 }
 
@@ -110,11 +110,13 @@ impl Request {
     }
 
     /// The steps that give back the jobs that its tries may have leased.
-    pub fn releases(&self) -> impl Iterator<Item = Step> {
+    pub fn releases(&self) -> impl Iterator<Item = QueueStep> {
         self.tried
             .iter()
             .filter_map(|(_, outcome)| match (&self.operation, outcome) {
-                (Operation::Queue(step), Outcome::Stepped { reply, .. }) => step.release(reply),
+                (Operation::Queue(step), OperationOutcome::Stepped { reply, .. }) => {
+                    step.release(reply)
+                }
                 _ => None,
             })
     }
@@ -122,7 +124,7 @@ impl Request {
 
 impl Operation {
     pub(super) fn is_undo_take(&self) -> bool {
-        matches!(self, Self::Queue(step) if matches!(**step, Step::UndoTake { .. }))
+        matches!(self, Self::Queue(step) if matches!(**step, QueueStep::UndoTake { .. }))
     }
 }
 
@@ -148,7 +150,7 @@ fn is_proposal(seen: &SeenOp) -> bool {
     seen.answer.is_none()
 }
 
-impl State {
+impl CellState {
     /// A proposer has one proposal per key in flight, so its last effective proposal decides the
     /// outcome of all its others.
     pub(super) fn earlier_tries_of(&self, request: &Request) -> EarlierTries {
@@ -165,7 +167,7 @@ impl State {
             .tried
             .iter()
             .find(|(ballot, _)| last_of(ballot).is_some_and(|last| last.dot == ballot.dot));
-        let is_hidden = |(ballot, _): &(Ballot, Outcome)| match last_of(ballot) {
+        let is_hidden = |(ballot, _): &(Ballot, OperationOutcome)| match last_of(ballot) {
             Some(last) => last.dot.counter > ballot.dot.counter,
             None => self.forgotten >= ballot.stamp,
         };
@@ -197,13 +199,13 @@ impl State {
         version: Ballot,
         retention: OpRetention,
         context: ProposalContext,
-    ) -> (Outcome, bool) {
+    ) -> (OperationOutcome, bool) {
         if context.sink.is_none() {
             self.outbox.0.clear();
         }
 
         match operation {
-            Operation::Read => (Outcome::Found(self.value.clone()), false),
+            Operation::Read => (OperationOutcome::Found(self.value.clone()), false),
             // A trim may be repeated, so the state need not remember it.
             Operation::Trim(trim) => {
                 self.outbox.trim(trim, context.sink);
@@ -212,7 +214,7 @@ impl State {
                 } else {
                     Vec::new()
                 };
-                (Outcome::Outbox(versions), false)
+                (OperationOutcome::Outbox(versions), false)
             }
             Operation::Queue(step) => self.step(step, version, retention, context.time),
             Operation::Write {
@@ -268,20 +270,21 @@ impl State {
 
     fn step(
         &mut self,
-        step: &Step,
+        step: &QueueStep,
         version: Ballot,
         retention: OpRetention,
         time: ClusterTime,
-    ) -> (Outcome, bool) {
-        let outcome = |reply, at_ms| Outcome::Stepped {
+    ) -> (OperationOutcome, bool) {
+        let outcome = |reply, at_ms| OperationOutcome::Stepped {
             reply: Box::new(reply),
             dot: version.dot,
             at_ms,
         };
 
         let stored = self.value.as_ref().and_then(|value| value.live(0));
-        let Some(mut row) = stored.map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
-        else {
+        let Some(mut row) = stored.map_or(Some(QueueRow::default()), |(_, body)| {
+            QueueRow::decode(&body.0)
+        }) else {
             return (outcome(Reply::Unreadable, time.now_ms), false);
         };
 
@@ -290,7 +293,7 @@ impl State {
         let (name, digest) = step.new_job().map_or((None, 0), |new| {
             (new.name, new.name.map_or(0, |_| new.digest()))
         });
-        if let Step::PutByJob(_, by, _) = step
+        if let QueueStep::PutByJob(_, by, _) = step
             && row.jobs.iter().all(|job| job.id != *by)
         {
             // A duplicate of the dead job would be dropped together with it.
@@ -301,7 +304,7 @@ impl State {
             });
         }
 
-        if let Step::Order(JobCommand::Cancel, targets) = step {
+        if let QueueStep::Order(JobCommand::Cancel, targets) = step {
             // A cancel and a new put under the same name is how a reminder is moved.
             let is_cancelled = |id| {
                 [TargetJobs::All, TargetJobs::One(id)].contains(targets)
@@ -343,17 +346,17 @@ impl State {
         name: Option<OpId>,
         version: Ballot,
         retention: OpRetention,
-    ) -> (Outcome, bool) {
+    ) -> (OperationOutcome, bool) {
         let present = self.value.as_ref().map(|value| value.dot);
         let digest = name.map_or(0, |_| digest_of(action));
         if let Some(seen) = self.find_keyed_op(name, retention) {
             let outcome = if seen.digest == digest {
-                Outcome::Written {
+                OperationOutcome::Written {
                     dot: seen.dot,
                     stamp: seen.stamp,
                 }
             } else {
-                Outcome::Refused(Refusal::OpReused, present)
+                OperationOutcome::Refused(Refusal::OpReused, present)
             };
             return (outcome, false);
         }
@@ -375,11 +378,14 @@ impl State {
                 .is_some_and(|own| etags.iter().any(|tag| tag == "*" || *tag == own)),
         };
         if !holds {
-            return (Outcome::Refused(Refusal::ConditionFailed, present), false);
+            return (
+                OperationOutcome::Refused(Refusal::ConditionFailed, present),
+                false,
+            );
         }
 
         if self.outbox.is_full() {
-            return (Outcome::OutboxFull, false);
+            return (OperationOutcome::OutboxFull, false);
         }
         let value = match action {
             Action::Put {
@@ -395,7 +401,7 @@ impl State {
                     Ok(json) => {
                         json.map(|json| (map::JSON.to_owned(), Blob(json.into_bytes().into())))
                     }
-                    Err(refusal) => return (Outcome::Refused(refusal, present), false),
+                    Err(refusal) => return (OperationOutcome::Refused(refusal, present), false),
                 }
             }
         };
@@ -403,7 +409,7 @@ impl State {
         self.set(value, version);
         self.remember(name, digest, version, retention);
         (
-            Outcome::Written {
+            OperationOutcome::Written {
                 dot: version.dot,
                 stamp: version.stamp,
             },

@@ -11,11 +11,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::Rules;
-use super::operation::{EarlierTries, OpRetention, Operation, Outcome, ProposalContext, Request};
+use super::operation::{
+    EarlierTries, OpRetention, Operation, OperationOutcome, ProposalContext, Request,
+};
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Owners;
-use crate::kv::strong::cell::{Ballot, Cell, State};
+use crate::kv::strong::cell::{Ballot, Cell, CellState};
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
@@ -60,7 +62,7 @@ pub enum Input {
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    Done(Outcome),
+    Done(OperationOutcome),
     /// The request has had no effect, and will have none.
     Failed,
     Unknown,
@@ -68,7 +70,7 @@ pub enum End {
 
 /// `T` identifies who waits for a request.
 #[derive(Debug)]
-pub enum Effect<T> {
+pub enum ProposerEffect<T> {
     /// Call [`Proposer::start`].
     Start,
     Prepare {
@@ -129,7 +131,7 @@ pub struct Proposer<T> {
     highest: Stamp,
     /// Consecutive failed proposals.
     failures: u32,
-    effects: VecDeque<Effect<T>>,
+    effects: VecDeque<ProposerEffect<T>>,
 }
 
 impl<T> Default for Proposer<T> {
@@ -176,7 +178,7 @@ impl<T> Proposer<T> {
     fn start_if_idle(&mut self) {
         if !self.queue.is_empty() && self.until_ms.is_none() && !self.is_starting {
             self.is_starting = true;
-            self.effects.push_back(Effect::Start);
+            self.effects.push_back(ProposerEffect::Start);
         }
     }
 
@@ -241,7 +243,8 @@ impl<T> Proposer<T> {
         if skips_prepare {
             self.propose(now_ms);
         } else {
-            self.effects.push_back(Effect::Prepare { to, ballot });
+            self.effects
+                .push_back(ProposerEffect::Prepare { to, ballot });
             self.begin_round(now_ms);
         }
     }
@@ -295,7 +298,7 @@ impl<T> Proposer<T> {
         ) {
             (true, _) if is_first => self.propose(now_ms),
             (true, _) => {
-                self.effects.push_back(Effect::Chosen(ballot));
+                self.effects.push_back(ProposerEffect::Chosen(ballot));
                 self.finish();
             }
             (false, false) => self.abort_proposal(PAUSE_MS, now_ms),
@@ -371,7 +374,7 @@ impl<T> Proposer<T> {
             }
             .into_object(),
         );
-        self.effects.push_back(Effect::Accept {
+        self.effects.push_back(ProposerEffect::Accept {
             to: start.rules.owners(),
             ballot,
             proposal,
@@ -382,7 +385,7 @@ impl<T> Proposer<T> {
     fn remove_requests(
         &mut self,
         should_remove: impl Fn(&QueuedRequest<T>) -> bool,
-        effect: impl Fn(QueuedRequest<T>) -> Effect<T>,
+        effect: impl Fn(QueuedRequest<T>) -> ProposerEffect<T>,
     ) {
         if self.queue.iter().any(&should_remove) {
             let (removed, remaining): (VecDeque<_>, _) = std::mem::take(&mut self.queue)
@@ -396,7 +399,7 @@ impl<T> Proposer<T> {
     fn finish(&mut self) {
         self.remove_requests(
             |waiting| waiting.proposed.is_some(),
-            |waiting| Effect::End(waiting.ticket, waiting.proposed.unwrap_or(End::Unknown)),
+            |waiting| ProposerEffect::End(waiting.ticket, waiting.proposed.unwrap_or(End::Unknown)),
         );
         self.proposal = None;
         self.until_ms = None;
@@ -415,7 +418,7 @@ impl<T> Proposer<T> {
         self.abort_proposal(if self.failures == 0 { 0 } else { took_ms + 1 }, now_ms);
         self.remove_requests(
             |waiting| !waiting.stays,
-            |waiting| Effect::HandOver {
+            |waiting| ProposerEffect::HandOver {
                 ticket: waiting.ticket,
                 request: waiting.request,
                 deadline_ms: waiting.deadline_ms,
@@ -473,7 +476,7 @@ impl<T> Proposer<T> {
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let end = |waiting: QueuedRequest<T>| {
-            Effect::End(
+            ProposerEffect::End(
                 waiting.ticket,
                 if waiting.request.is_untried() {
                     End::Failed
@@ -491,7 +494,7 @@ impl<T> Proposer<T> {
         }
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect<T>> {
+    pub fn poll_effect(&mut self) -> Option<ProposerEffect<T>> {
         self.effects.pop_front()
     }
 }
@@ -532,9 +535,9 @@ fn select_batch<T>(
 /// `found` is the state before the batch, which shows what became of earlier tries. Returns whether
 /// any request has taken effect, now or in an earlier try.
 fn apply_batch<T>(
-    state: &mut State,
+    state: &mut CellState,
     batch: Vec<(u64, &mut QueuedRequest<T>)>,
-    found: Option<&State>,
+    found: Option<&CellState>,
     version: Ballot,
     keeping: OpRetention,
     around: ProposalContext,
@@ -617,7 +620,7 @@ mod tests {
         .into()
     }
 
-    fn effects(proposer: &mut Proposer<char>) -> Vec<Effect<char>> {
+    fn effects(proposer: &mut Proposer<char>) -> Vec<ProposerEffect<char>> {
         std::iter::from_fn(|| proposer.poll_effect()).collect()
     }
 
@@ -648,7 +651,7 @@ mod tests {
             chosen: None,
         };
         proposer.start(start, now_ms);
-        let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else {
+        let Some(ProposerEffect::Prepare { ballot, .. }) = effects(proposer).pop() else {
             panic!("no first round")
         };
         proposer.handle(
@@ -657,7 +660,7 @@ mod tests {
             Input::Promised(Arc::clone(held)),
             now_ms + 10,
         );
-        let Some(Effect::Accept { proposal, .. }) = effects(proposer).pop() else {
+        let Some(ProposerEffect::Accept { proposal, .. }) = effects(proposer).pop() else {
             panic!("no second round")
         };
         proposer.handle(OWNER, ballot, vote, now_ms + 10);
@@ -709,7 +712,7 @@ mod tests {
         let mut rival = Proposer::default();
         rival.push('b', create(), u64::MAX, false);
         let of_the_rival = propose(&mut rival, 2, 200, &empty, defeat());
-        let Some(Effect::HandOver { request, .. }) = effects(&mut rival).pop() else {
+        let Some(ProposerEffect::HandOver { request, .. }) = effects(&mut rival).pop() else {
             panic!("no hand-over")
         };
         first_owner.push('b', request, u64::MAX, true);
@@ -718,18 +721,22 @@ mod tests {
         propose(&mut first_owner, 1, 400, &with_both, Input::Accepted);
         let ends = effects(&mut first_owner);
         let [
-            Effect::Chosen(_),
-            Effect::End('a', loser),
-            Effect::End('b', winner),
+            ProposerEffect::Chosen(_),
+            ProposerEffect::End('a', loser),
+            ProposerEffect::End('b', winner),
         ] = &ends[..]
         else {
             panic!("{ends:?}")
         };
         std::assert_matches!(
             loser,
-            End::Done(Outcome::Refused(Refusal::ConditionFailed, _)),
+            End::Done(OperationOutcome::Refused(Refusal::ConditionFailed, _)),
             "{loser:?}"
         );
-        std::assert_matches!(winner, End::Done(Outcome::Written { .. }), "{winner:?}");
+        std::assert_matches!(
+            winner,
+            End::Done(OperationOutcome::Written { .. }),
+            "{winner:?}"
+        );
     }
 }

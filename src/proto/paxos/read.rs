@@ -17,7 +17,7 @@ const TIMEOUT_MS: u64 = 300;
 const GRACE_MS: u64 = 10;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ReadVerdict {
     Chosen(Option<Arc<Object>>),
     Doubt,
 }
@@ -62,7 +62,7 @@ impl FastRead {
         from: NodeId,
         object: Option<Arc<Object>>,
         now_ms: u64,
-    ) -> Option<Verdict> {
+    ) -> Option<ReadVerdict> {
         let (promised, accepted) = ballots(object.as_deref());
         let settled =
             (promised == accepted || Mutant::ReadIgnoresPromise.is_on()).then_some(accepted);
@@ -85,18 +85,18 @@ impl FastRead {
             })
         };
         match self.chosen.take_if(|(ballot, _)| covers_included(*ballot)) {
-            Some((_, object)) => Some(Verdict::Chosen(object)),
+            Some((_, object)) => Some(ReadVerdict::Chosen(object)),
             None => self.check_doubt(now_ms),
         }
     }
 
     /// Records that an owner refused or cannot be reached.
-    pub fn fails(&mut self, from: NodeId, now_ms: u64) -> Option<Verdict> {
+    pub fn fails(&mut self, from: NodeId, now_ms: u64) -> Option<ReadVerdict> {
         self.failed.push(from);
         self.check_doubt(now_ms)
     }
 
-    fn check_doubt(&mut self, now_ms: u64) -> Option<Verdict> {
+    fn check_doubt(&mut self, now_ms: u64) -> Option<ReadVerdict> {
         let responders: Owners = self.responses.iter().map(|(owner, _)| *owner).collect();
         if self.rules.can_read(&responders) {
             self.until_ms = self.until_ms.min(now_ms + GRACE_MS);
@@ -104,10 +104,10 @@ impl FastRead {
         let remaining = self.rules.without(&self.failed);
         (remaining.iter().all(|owner| responders.contains(owner))
             || !self.rules.can_read(&remaining))
-        .then_some(Verdict::Doubt)
+        .then_some(ReadVerdict::Doubt)
     }
 
-    /// The deadline, after which the verdict is [`Verdict::Doubt`].
+    /// The deadline, after which the verdict is [`ReadVerdict::Doubt`].
     pub fn until_ms(&self) -> u64 {
         self.until_ms
     }
@@ -138,9 +138,9 @@ mod tests {
     #[test]
     fn a_read_for_a_watch_is_doubtful_while_its_reporter_is_ahead() {
         for (reported, verdict) in [
-            (4, Verdict::Chosen(cell(5))),
-            (5, Verdict::Chosen(cell(5))),
-            (6, Verdict::Doubt),
+            (4, ReadVerdict::Chosen(cell(5))),
+            (5, ReadVerdict::Chosen(cell(5))),
+            (6, ReadVerdict::Doubt),
         ] {
             let quorum = rule(1..=3, 2);
             let rules = Rules {

@@ -15,12 +15,12 @@ pub struct StrongRequest {
     pub epoch: u64,
     /// The sender's purge floor when the proposal began.
     pub floor: u64,
-    pub step: Step,
+    pub step: PaxosStep,
 }
 
 /// `known` is a ballot whose state the sender holds, so that the answer need not carry it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum PaxosStep {
     Read {
         known: Option<Ballot>,
     },
@@ -33,9 +33,9 @@ pub enum Step {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// The durable cell; after [`Step::Prepare`] with the promise.
+    /// The durable cell; after [`PaxosStep::Prepare`] with the promise.
     Holds(Option<Box<Object>>),
-    /// The owner's cell has the state of `known`. After [`Step::Read`] it has also promised nothing
+    /// The owner's cell has the state of `known`. After [`PaxosStep::Read`] it has also promised nothing
     /// since.
     HoldsKnown,
     Accepted,
@@ -57,7 +57,7 @@ pub struct Decided {
 
 impl StrongRequest {
     pub fn approx_size(&self) -> usize {
-        let proposal = if let Step::Accept(proposal) = &self.step {
+        let proposal = if let PaxosStep::Accept(proposal) = &self.step {
             proposal.approx_size()
         } else {
             0
@@ -182,12 +182,12 @@ mod tests {
         );
 
         let steps = [
-            Step::Read { known: None },
-            Step::Prepare {
+            PaxosStep::Read { known: None },
+            PaxosStep::Prepare {
                 ballot,
                 known: Some(ballot),
             },
-            Step::Accept(Object::default()),
+            PaxosStep::Accept(Object::default()),
         ];
         let answers = [
             Answer::Holds(None),

@@ -5,7 +5,7 @@ use std::ops::Bound;
 
 use smallvec::SmallVec;
 
-use super::{Row, fold, is_abandoned};
+use super::{PresenceClaim, fold, is_abandoned};
 use ringfort_base::id::NodeId;
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct Roster {
 
 /// Returns a hash that changes when the id arrives or its value changes, but not when it moves to
 /// another node.
-pub fn version(rows: &[Row]) -> Option<u64> {
+pub fn version(rows: &[PresenceClaim]) -> Option<u64> {
     fold(rows).map(|(since_ms, value)| xxhash_rust::xxh3::xxh3_64_with_seed(&value.0, since_ms))
 }
 
@@ -49,7 +49,7 @@ impl Roster {
     /// Takes the rows of an id after a change, and returns whether watchers must be notified. The
     /// departure of an unknown id counts, because a client may have read it between two changes
     /// that arrived as one.
-    pub fn update(&mut self, id: &str, rows: &[Row]) -> bool {
+    pub fn update(&mut self, id: &str, rows: &[PresenceClaim]) -> bool {
         let old = self.ids.remove(id);
         for (node, _) in old.iter().flat_map(|old| &old.nodes) {
             self.rows_by_node.entry(*node).and_modify(|rows| *rows -= 1);

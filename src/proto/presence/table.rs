@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use super::Row;
+use super::PresenceClaim;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RowState {
@@ -17,7 +17,7 @@ enum RowState {
 }
 
 #[derive(Debug)]
-struct Entry {
+struct PresenceEntry {
     until_ms: u64,
     state: RowState,
     /// The device or token against whose limit this id counts.
@@ -27,7 +27,7 @@ struct Entry {
 /// All times are of the steady clock.
 #[derive(Debug, Default)]
 pub struct Table {
-    entries: BTreeMap<Box<str>, Entry>,
+    entries: BTreeMap<Box<str>, PresenceEntry>,
     /// No entry ends earlier, so most ticks need no scan.
     first_end_ms: u64,
     /// The number of entries of each holder.
@@ -44,14 +44,14 @@ impl Table {
     }
 
     /// Extends an id's TTL. Returns true if this row is already stored, so no write is needed.
-    pub fn renew(&mut self, id: &str, row: &Row, now_ms: u64) -> bool {
+    pub fn renew(&mut self, id: &str, row: &PresenceClaim, now_ms: u64) -> bool {
         let until_ms = now_ms + row.ttl_ms;
         self.first_end_ms = self.first_end_ms.min(until_ms);
 
         let Some(entry) = self.entries.get_mut(id) else {
             self.entries.insert(
                 id.into(),
-                Entry {
+                PresenceEntry {
                     until_ms,
                     state: RowState::Unverified,
                     holder: None,
@@ -85,7 +85,7 @@ impl Table {
 
     /// Marks the row as stored, unless [`Self::doubt`] was called meanwhile, which may concern a
     /// later write.
-    pub fn stored(&mut self, id: &str, row: &Row) {
+    pub fn stored(&mut self, id: &str, row: &PresenceClaim) {
         if let Some(entry) = self.entries.get_mut(id)
             && entry.state == RowState::Checking
         {
@@ -122,7 +122,7 @@ impl Table {
 
     /// Handles this node's row as the watch reports it. A row without an entry dates from before a
     /// restart, or comes from a delayed write. It gets one TTL in which its device can renew.
-    pub fn observe(&mut self, id: &str, own_row: Option<&Row>, now_ms: u64) {
+    pub fn observe(&mut self, id: &str, own_row: Option<&PresenceClaim>, now_ms: u64) {
         match own_row {
             None => self.doubt(id),
             Some(row) if !self.has(id) => drop(self.renew(id, row, now_ms)),

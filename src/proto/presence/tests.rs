@@ -8,13 +8,13 @@ use crate::control::{Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::fixtures::{actor, memory};
 use crate::kv::map::KeyedAdds;
-use crate::kv::object::apply::{Outcome, apply};
+use crate::kv::object::apply::{ApplyOutcome, apply};
 use crate::kv::object::{Action, Basis, Condition, NewVersion, Update};
 use crate::level::Level;
 use ringfort_base::id::OpId;
 
-fn row(node: u64, value: &'static str) -> Row {
-    Row {
+fn row(node: u64, value: &'static str) -> PresenceClaim {
+    PresenceClaim {
         node: NodeId(node),
         ttl_ms: 10_000,
         since_ms: 100 * node,
@@ -32,7 +32,7 @@ fn first_away(away_ms: u64) -> impl Fn(NodeId) -> Option<u64> {
 
 fn written(old: &Object, write: Option<Write>) -> Object {
     let Write { replaces, row } = write.unwrap();
-    let put = |row: Row| Action::Put {
+    let put = |row: PresenceClaim| Action::Put {
         content_type: String::new(),
         body: Blob(row.encode().into()),
         ttl_ms: None,
@@ -64,7 +64,7 @@ fn written(old: &Object, write: Option<Write>) -> Object {
         above: None,
         memory: memory(0),
     };
-    let Outcome::Applied { object, .. } = apply(Some(old), &update, version) else {
+    let ApplyOutcome::Applied { object, .. } = apply(Some(old), &update, version) else {
         panic!("refused")
     };
     object
@@ -75,7 +75,10 @@ fn after(old: &Object, intent: Intent) -> Object {
 }
 
 fn holders(object: &Object) -> Vec<u64> {
-    Row::all_of(object).iter().map(|row| row.node.0).collect()
+    PresenceClaim::all_of(object)
+        .iter()
+        .map(|row| row.node.0)
+        .collect()
 }
 
 #[test]
@@ -84,7 +87,10 @@ fn a_row_has_golden_bytes() {
         codec::hex(&row(2, "hi").encode()),
         "0102904ec8010268691fa98c08"
     );
-    assert_eq!(Row::decode(&row(2, "hi").encode()), Some(row(2, "hi")));
+    assert_eq!(
+        PresenceClaim::decode(&row(2, "hi").encode()),
+        Some(row(2, "hi"))
+    );
 }
 
 #[test]
@@ -100,8 +106,8 @@ fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
     );
     let moved = after(&both, Intent::Release(NodeId(1)));
     assert_eq!(
-        Row::all_of(&moved),
-        [Row {
+        PresenceClaim::all_of(&moved),
+        [PresenceClaim {
             since_ms: 100,
             ..row(2, "v")
         }]
@@ -115,8 +121,8 @@ fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
     );
     let gone = after(&changed, Intent::Remove);
     let mut roster = Roster::default();
-    let news =
-        [one, both, moved, changed, gone].map(|object| roster.update("a", &Row::all_of(&object)));
+    let news = [one, both, moved, changed, gone]
+        .map(|object| roster.update("a", &PresenceClaim::all_of(&object)));
     assert_eq!((news, roster.size()), ([true, false, false, true, true], 0));
 }
 
@@ -158,7 +164,7 @@ fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
     store(&mut table, |_| {});
     assert!(table.renew(
         "a",
-        &Row {
+        &PresenceClaim {
             since_ms: 7,
             ..mine.clone()
         },
@@ -167,7 +173,7 @@ fn a_renewal_needs_no_write_unless_the_row_differs_or_is_in_doubt() {
     assert!(!table.renew("a", &row(1, "w"), 0));
     assert!(!table.renew(
         "a",
-        &Row {
+        &PresenceClaim {
             ttl_ms: 5000,
             ..mine.clone()
         },

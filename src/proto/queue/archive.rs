@@ -8,7 +8,7 @@
 //! but cannot lose it.
 
 use super::id::{JobId, Tag};
-use super::row::{Job, Row};
+use super::row::{Job, QueueRow};
 use super::{GROUP_BYTES_MAX, GROUP_DEAD_JOBS_MAX};
 
 pub const PREFIX: &str = "~dead/";
@@ -28,11 +28,11 @@ pub fn group_of(key: &str) -> Option<&str> {
     Some(key.strip_prefix(PREFIX)?.rsplit_once('/')?.0)
 }
 
-pub fn row_of(job: Job) -> Row {
-    let mut row = Row {
+pub fn row_of(job: Job) -> QueueRow {
+    let mut row = QueueRow {
         at: job.death.map_or(0, |death| death.at),
         dead: vec![job],
-        ..Row::default()
+        ..QueueRow::default()
     };
     row.update_derived_fields();
     row
@@ -54,7 +54,7 @@ impl Job {
     }
 }
 
-impl Row {
+impl QueueRow {
     /// The oldest dead jobs, which must move to the archive.
     pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;

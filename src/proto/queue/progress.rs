@@ -15,9 +15,9 @@ const ENTRY_OVERHEAD_BYTES: usize = 22;
 
 /// Results, keyed by a hash of their request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress(BTreeMap<Tag, String>);
+pub struct JobProgress(BTreeMap<Tag, String>);
 
-impl Progress {
+impl JobProgress {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

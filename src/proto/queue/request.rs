@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
-use super::row::{Row, State};
+use super::row::{JobStage, QueueRow};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
@@ -73,12 +73,12 @@ pub struct Counts {
 
 impl Counts {
     /// Counts the jobs of one row by their state at `row.at`.
-    pub fn of(row: &Row) -> Self {
+    pub fn of(row: &QueueRow) -> Self {
         let count = |state| row.states().filter(|other| *other == state).count() as u64;
         Self {
-            ready: count(State::Ready),
-            running: count(State::Running),
-            delayed: count(State::Delayed),
+            ready: count(JobStage::Ready),
+            running: count(JobStage::Running),
+            delayed: count(JobStage::Delayed),
             dead: row.dead.len() as u64,
             displaced: row.displaced.into(),
             oldest_ms: row.ready.filter(|ready| *ready <= row.at),

@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
-use super::progress::Progress;
+use super::progress::JobProgress;
 use crate::cluster::time::ClusterTime;
 use ringfort_base::codec;
 
@@ -17,7 +17,7 @@ const EXPIRY_RECHECK_MS: u64 = 5_000;
 /// unknown field is an error, because writing the row back would drop it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Row {
+pub struct QueueRow {
     /// The earliest time at which the first job may be handed out. For fairness among groups, it is
     /// never before the group's previous job ended.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,8 +78,8 @@ pub struct Job {
     pub error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub death: Option<Death>,
-    #[serde(default, skip_serializing_if = "Progress::is_empty")]
-    pub progress: Progress,
+    #[serde(default, skip_serializing_if = "JobProgress::is_empty")]
+    pub progress: JobProgress,
     /// The device whose request enqueued the job. The job's writes count against its quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
@@ -124,7 +124,7 @@ pub enum Body {
     Base64(String),
 }
 
-/// The leading fields of a [`Row`], which are enough to decide whether a job is ready.
+/// The leading fields of a [`QueueRow`], which are enough to decide whether a job is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Head {
     pub ready: Option<u64>,
@@ -132,7 +132,7 @@ pub struct Head {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
+pub enum JobStage {
     /// The job waits for a worker, or for the running job of its group.
     Ready,
     Running,
@@ -279,7 +279,7 @@ impl Head {
     }
 }
 
-impl Row {
+impl QueueRow {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         serde_json::from_slice(bytes).ok()
     }
@@ -402,13 +402,13 @@ impl Row {
     }
 
     /// The state of each job in `jobs`, at the row's time.
-    pub fn states(&self) -> impl Iterator<Item = State> {
-        self.jobs.iter().scan(State::Ready, |queued_state, job| {
+    pub fn states(&self) -> impl Iterator<Item = JobStage> {
+        self.jobs.iter().scan(JobStage::Ready, |queued_state, job| {
             if job.is_waiting(self.at) && job.lease().is_some() {
-                return Some(State::Running);
+                return Some(JobStage::Running);
             }
             if job.is_waiting(self.at) {
-                *queued_state = State::Delayed;
+                *queued_state = JobStage::Delayed;
             }
             Some(*queued_state)
         })

@@ -8,8 +8,8 @@ mod tests;
 use serde::{Deserialize, Serialize};
 
 use super::id::Tag;
-use super::progress::Progress;
-use super::row::{Body, Cause, Job, Row, Span};
+use super::progress::JobProgress;
+use super::row::{Body, Cause, Job, QueueRow, Span};
 use super::{ERROR_BYTES_MAX, GROUP_BYTES_MAX, GROUP_JOBS_MAX, JOB_BYTES_MAX};
 use crate::mutant::Mutant;
 use ringfort_base::backoff::doubled_ms;
@@ -43,7 +43,7 @@ pub struct NewJob {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub enum QueueStep {
     Put(NewJob),
     Take {
         lease_ms: u64,
@@ -78,7 +78,7 @@ pub enum Step {
         report: Report,
         next: LeaseTerms,
     },
-    /// Releases a job whose take has reached no worker. See [`Row::undo_take`].
+    /// Releases a job whose take has reached no worker. See [`QueueRow::undo_take`].
     UndoTake {
         job: Tag,
         take: Tag,
@@ -89,11 +89,11 @@ pub enum Step {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseTerms {
     pub lease_ms: u64,
-    /// False for a [`Step::Lease`].
+    /// False for a [`QueueStep::Lease`].
     pub uses_a_try: bool,
 }
 
-impl From<LeaseTerms> for Step {
+impl From<LeaseTerms> for QueueStep {
     fn from(
         LeaseTerms {
             lease_ms,
@@ -136,17 +136,17 @@ pub enum Report {
     },
     /// Returns the job to the queue and refunds its try, because the job is not at fault.
     Release,
-    /// Ends a [`Step::Lease`] with a failure of the job, which uses a try.
+    /// Ends a [`QueueStep::Lease`] with a failure of the job, which uses a try.
     Charge {
         error: String,
     },
-    /// Ends a [`Step::Lease`] without using a try.
+    /// Ends a [`QueueStep::Lease`] without using a try.
     Defer {
         reason: String,
         delay_ms: u64,
     },
     /// Saves progress for the job's next run, without ending the lease.
-    Save(Progress),
+    Save(JobProgress),
 }
 
 /// An administrative command on the jobs of a group.
@@ -207,12 +207,12 @@ pub enum Reply {
     /// Like [`Self::Taken`], for a job with saved progress or with a device.
     TakenWith {
         taken: LeasedJob,
-        progress: Progress,
+        progress: JobProgress,
         device: Option<Tag>,
     },
 }
 
-impl Step {
+impl QueueStep {
     pub fn new_job(&self) -> Option<&NewJob> {
         if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self {
             Some(new)
@@ -276,12 +276,12 @@ impl NewJob {
     }
 }
 
-impl Row {
-    /// Applies a [`Step::UndoTake`], and returns whether the row has changed. Call it before
+impl QueueRow {
+    /// Applies a [`QueueStep::UndoTake`], and returns whether the row has changed. Call it before
     /// [`Self::advance`], which would kill the job if an outage has outlasted the lease of its last
     /// try.
-    pub fn undo_take(&mut self, step: &Step) -> bool {
-        let Step::UndoTake { job, take } = step else {
+    pub fn undo_take(&mut self, step: &QueueStep) -> bool {
+        let QueueStep::UndoTake { job, take } = step else {
             return false;
         };
         self.apply_report(*job, *take, &Report::Release)
@@ -290,32 +290,34 @@ impl Row {
 
     /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the
     /// new job or take.
-    pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
+    pub fn apply(&mut self, step: &QueueStep, tag: Tag) -> Reply {
         let reply = match step {
-            Step::Put(new) => self.put(new, tag, None, Reserve::None, None),
-            Step::PutByDevice(new, device) => {
+            QueueStep::Put(new) => self.put(new, tag, None, Reserve::None, None),
+            QueueStep::PutByDevice(new, device) => {
                 self.put(new, tag, None, Reserve::None, Some(*device))
             }
-            Step::PutByJob(new, parent_job, reserve) => {
+            QueueStep::PutByJob(new, parent_job, reserve) => {
                 self.put(new, tag, Some(*parent_job), *reserve, None)
             }
-            Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
-            Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
-            Step::Evict(copied) => {
+            QueueStep::Take { lease_ms } => self.take(*lease_ms, tag, 1),
+            QueueStep::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
+            QueueStep::Evict(copied) => {
                 let jobs = self
                     .dead
                     .extract_if(.., |job| copied.contains(&job.fingerprint()))
                     .count();
                 Reply::Ordered { jobs, left: 0 }
             }
-            Step::Revive(json) => serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
-                let is_requeued = self.revive(job);
-                Reply::Ordered {
-                    jobs: is_requeued.into(),
-                    left: (!is_requeued).into(),
-                }
-            }),
-            Step::Report { job, take, report } => {
+            QueueStep::Revive(json) => {
+                serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
+                    let is_requeued = self.revive(job);
+                    Reply::Ordered {
+                        jobs: is_requeued.into(),
+                        left: (!is_requeued).into(),
+                    }
+                })
+            }
+            QueueStep::Report { job, take, report } => {
                 let jobs_before = self.jobs.len();
                 let reply = self.apply_report(*job, *take, report);
                 if self.jobs.len() < jobs_before {
@@ -325,14 +327,14 @@ impl Row {
                 }
                 reply
             }
-            Step::ReportAndTake {
+            QueueStep::ReportAndTake {
                 job,
                 take,
                 report,
                 next,
             } => {
                 let reported = self.apply(
-                    &Step::Report {
+                    &QueueStep::Report {
                         job: *job,
                         take: *take,
                         report: report.clone(),
@@ -345,8 +347,8 @@ impl Row {
                 let taken = self.take(next.lease_ms, tag, next.uses_a_try.into());
                 if taken.is_a_change() { taken } else { reported }
             }
-            Step::Order(command, targets) => self.apply_command(*command, *targets),
-            Step::Advance | Step::UndoTake { .. } => Reply::Nothing,
+            QueueStep::Order(command, targets) => self.apply_command(*command, *targets),
+            QueueStep::Advance | QueueStep::UndoTake { .. } => Reply::Nothing,
         };
 
         // A job may have expired before its put, or while it ran.
@@ -445,7 +447,7 @@ impl Row {
             failed: false,
             error: None,
             death: None,
-            progress: Progress::default(),
+            progress: JobProgress::default(),
             device,
             content_type: new.content_type.clone(),
             body: new.body.clone(),

@@ -28,7 +28,7 @@ const OVERTAKE_ROWS_MAX: usize = 64;
 pub type Position = (u64, Blob);
 
 #[derive(Debug)]
-struct Entry {
+struct WindowEntry {
     head: Head,
     partition: PartitionId,
     /// A hash of the row's version.
@@ -39,7 +39,7 @@ struct Entry {
 
 #[derive(Debug, Default)]
 pub struct Window {
-    rows: BTreeMap<Position, Entry>,
+    rows: BTreeMap<Position, WindowEntry>,
     ready_by_key: BTreeMap<Blob, u64>,
     /// The window holds all rows up to and including this position.
     end: Position,
@@ -56,7 +56,7 @@ pub struct OfferContext {
     pub leads: Partitions,
 }
 
-impl Entry {
+impl WindowEntry {
     /// The time until the row is both ready and no longer reserved.
     fn available_in_ms(&self, context: &OfferContext) -> u64 {
         self.head
@@ -107,7 +107,7 @@ impl Window {
         self.ready_by_key.insert(key.clone(), ready);
         self.rows.insert(
             (ready, key),
-            Entry {
+            WindowEntry {
                 head,
                 partition,
                 version,
@@ -152,7 +152,7 @@ impl Window {
     }
 
     /// The rows that may be ready by some node's clock, oldest first.
-    fn upcoming(&self, now_ms: u64) -> impl Iterator<Item = (&Position, &Entry)> + Clone {
+    fn upcoming(&self, now_ms: u64) -> impl Iterator<Item = (&Position, &WindowEntry)> + Clone {
         self.rows
             .iter()
             .take_while(move |((ready, _), _)| *ready <= now_ms + SKEW_MS)

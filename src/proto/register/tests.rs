@@ -3,7 +3,7 @@
 use super::*;
 use crate::access::audit::Attribution;
 use crate::control::layout::tests::grown;
-use crate::control::members::Change;
+use crate::control::members::ClusterChange;
 use crate::control::recovery::Recovery;
 use crate::control::tests::fixtures::{put_bucket, remove_bucket, remove_node};
 use crate::control::{Command, State};
@@ -12,7 +12,7 @@ use crate::level::Level;
 use crate::tasks::TaskError;
 use crate::tasks::definition::On;
 use crate::tasks::program::Program;
-use crate::tasks::scheduler::{Now, Scheduler, Step, TaskRequest, TaskResponse};
+use crate::tasks::scheduler::{Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
 use crate::tasks::state::{FENCE_JUMP, Leader, TaskCommand, Tasks};
 use ringfort_base::id::NodeId;
 
@@ -40,10 +40,10 @@ fn a_state_comes_back_byte_for_byte_from_one_line() {
         b"\xff\x00",
         b"\"\xff\"",
     ] {
-        let mut row = Row::default();
+        let mut row = RegisterRow::default();
         row.set_state(Some(&stored(body)));
         let line = serde_json::to_string(&row).unwrap();
-        let row: Row = serde_json::from_str(&line).unwrap();
+        let row: RegisterRow = serde_json::from_str(&line).unwrap();
         assert!(!line.contains('\n'));
         assert_eq!(
             (row.state(), row.size()),
@@ -55,7 +55,7 @@ fn a_state_comes_back_byte_for_byte_from_one_line() {
 
 #[test]
 fn a_row_keeps_its_stored_form_and_only_the_latest_fence_above_the_floor_saves() {
-    let mut row = Row::default();
+    let mut row = RegisterRow::default();
     row.take(&life(1), 0, 0);
     row.set_state(Some(&stored(b"[1]")));
     let golden = r#"{"fence":1,"holder":"0000000000000001.3000.g1","since":"1970-01-01T00:00:00.000Z","content_type":"a/b","state":[1]}"#;
@@ -105,7 +105,7 @@ fn cluster(n: u8) -> (State, BucketId) {
 
 #[test]
 fn fences_jump_exactly_where_rows_may_have_gone_back() {
-    let jumps = |n, changes: Vec<Change>| {
+    let jumps = |n, changes: Vec<ClusterChange>| {
         let (mut state, register) = cluster(n);
         for change in changes {
             state.apply(Command::Cluster(change)).unwrap();
@@ -114,7 +114,7 @@ fn fences_jump_exactly_where_rows_may_have_gone_back() {
         assert_eq!(state.tasks.lives.is_retired(&life(1)), has_jumped);
         has_jumped
     };
-    let lost = |node| Change::Lost { node: NodeId(node) };
+    let lost = |node| ClusterChange::Lost { node: NodeId(node) };
     let removed = |node| remove_node(NodeId(node), true);
     assert!(!jumps(3, vec![lost(1)]));
     assert!(jumps(3, vec![lost(1), lost(2)]));
@@ -201,8 +201,8 @@ impl Site {
     fn ask(&mut self, mut request: TaskRequest) -> TaskResponse {
         loop {
             match self.scheduler.handle(&self.tasks, request, self.now) {
-                Step::Answer(response) => return response,
-                Step::Propose { command, then } => {
+                SchedulerStep::Answer(response) => return response,
+                SchedulerStep::Propose { command, then } => {
                     request = then;
                     if let Err(error) = self.tasks.apply(command) {
                         return TaskResponse::Refused(error);
@@ -259,7 +259,7 @@ fn a_session_ends_only_when_a_rival_asks_after_a_whole_timeout_under_one_leader(
         TaskResponse::Alive { silent_ms: 2000 }
     );
     site.wait(1);
-    let Step::Propose { command: late, .. } =
+    let SchedulerStep::Propose { command: late, .. } =
         site.scheduler.handle(&site.tasks, challenge(), site.now)
     else {
         panic!()

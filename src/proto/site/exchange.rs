@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Terms;
 use super::first_link::Contents;
-use crate::change_log::change::{Cause, Change};
+use crate::change_log::change::{Cause, LoggedChange};
 use crate::change_log::pace;
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Dot;
@@ -104,7 +104,7 @@ pub struct ChangedKey {
 impl ChangedKey {
     /// Returns the distinct keys of a batch. Changes that came from the other site are not sent
     /// back.
-    pub fn of(changes: impl Iterator<Item = (String, Change)>) -> Vec<Self> {
+    pub fn of(changes: impl Iterator<Item = (String, LoggedChange)>) -> Vec<Self> {
         let mut keys: BTreeMap<(String, Blob), Vec<Dot>> = BTreeMap::new();
         for (bucket, change) in changes.filter(|(_, change)| change.cause != Cause::Site) {
             keys.entry((bucket, change.key))
@@ -174,7 +174,7 @@ pub fn changes(
     received: &Object,
     kind: Kind,
     logged_ms: u64,
-) -> Vec<Change> {
+) -> Vec<LoggedChange> {
     let merged = merge::merge(held, received, kind);
 
     let is_gone = |old: &&Sibling| {
@@ -191,7 +191,7 @@ pub fn changes(
         .siblings
         .iter()
         .filter(|sibling| held.siblings.iter().all(|old| old.dot != sibling.dot));
-    let change = |version: &Sibling| Change {
+    let change = |version: &Sibling| LoggedChange {
         key: key.clone(),
         version: version.clone(),
         replaces: replaces.clone(),

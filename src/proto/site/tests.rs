@@ -245,7 +245,7 @@ fn only_new_versions_are_logged_and_none_goes_back() {
         [],
         "it lost"
     );
-    let own = crate::change_log::change::Change {
+    let own = crate::change_log::change::LoggedChange {
         cause: Cause::Copy,
         ..new[0].clone()
     };

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::tasks::ledger::Outcome;
+use crate::tasks::ledger::LedgerOutcome;
 
 /// A file that lacks more than this percentage of the bucket is probably another file, so none of
 /// it is stored.
@@ -64,11 +64,11 @@ impl ImportFailure {
     }
 
     /// A miss changed nothing and costs no try, so the next machine takes the run at once.
-    pub fn outcome(self) -> Outcome {
+    pub fn outcome(self) -> LedgerOutcome {
         if matches!(self, Self::Unreachable | Self::NotReady) {
-            Outcome::Missed
+            LedgerOutcome::Missed
         } else {
-            Outcome::Failed
+            LedgerOutcome::Failed
         }
     }
 

@@ -14,7 +14,7 @@ use ringfort_base::id::BucketId;
 use crate::sources::definition::{Definition, TableOptions};
 use crate::sources::guard::ImportFailure;
 use crate::tasks::definition as task;
-use crate::tasks::ledger::{End, Outcome};
+use crate::tasks::ledger::{End, LedgerOutcome};
 use crate::tasks::state::Task;
 use ringfort_base::codec;
 use ringfort_base::shared::Shared;
@@ -190,8 +190,9 @@ impl Run {
             })
     }
 
-    pub fn outcome(&self) -> Outcome {
-        self.trouble.map_or(Outcome::Ok, ImportFailure::outcome)
+    pub fn outcome(&self) -> LedgerOutcome {
+        self.trouble
+            .map_or(LedgerOutcome::Ok, ImportFailure::outcome)
     }
 
     /// Summarizes the run for the ledger, so it quotes nothing of the file.
@@ -247,7 +248,7 @@ impl Source {
             ..
         }: Report,
     ) {
-        if run.outcome() == Outcome::Missed {
+        if run.outcome() == LedgerOutcome::Missed {
             self.misses = self.misses.saturating_add(1);
             if let Some(imported) = &mut self.memory.imported
                 && imported.fence + 1 == fence
@@ -293,8 +294,8 @@ impl Source {
             .rows
             .all()
             .iter()
-            .rfind(|row| row.end.outcome != Outcome::Skipped);
-        if last_row.is_some_and(|row| row.end.outcome == Outcome::Unknown) {
+            .rfind(|row| row.end.outcome != LedgerOutcome::Skipped);
+        if last_row.is_some_and(|row| row.end.outcome == LedgerOutcome::Unknown) {
             return Some(ImportFailure::Interrupted);
         }
 

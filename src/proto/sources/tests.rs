@@ -17,7 +17,7 @@ use crate::sources::state::{
 };
 use crate::tasks::ledger::End;
 use crate::tasks::program::Holder;
-use crate::tasks::state::{Change, Decision, Leader, TaskCommand};
+use crate::tasks::state::{Decision, Leader, TaskChange, TaskCommand};
 use ringfort_base::codec;
 
 const LEADER: Leader = Leader { term: 1, node: 1 };
@@ -81,7 +81,7 @@ fn begin(state: &mut State, tick_ms: u64) -> u64 {
             holder,
         }
     };
-    let decide = Change::Decide {
+    let decide = TaskChange::Decide {
         leader: LEADER,
         revision: task.revision,
         at_ms: tick_ms,

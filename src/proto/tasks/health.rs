@@ -2,7 +2,7 @@
 //! bundles leave the site.
 
 use super::definition::Definition;
-use super::ledger::{End, Outcome};
+use super::ledger::{End, LedgerOutcome};
 use super::state::Task;
 
 /// A run that reaches no program for this long will not recover by itself, and its row comes only
@@ -32,7 +32,7 @@ fn exit_of(note: &str) -> Option<String> {
 }
 
 /// Describes how a run ended without quoting the program.
-pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<String> {
+pub fn reason(definition: &Definition, outcome: LedgerOutcome, note: &str) -> Option<String> {
     let is_called = definition.call.is_some();
     let status = note
         .split(' ')
@@ -41,20 +41,20 @@ pub fn reason(definition: &Definition, outcome: Outcome, note: &str) -> Option<S
         .filter(|status| (300..600).contains(status));
 
     let text = match (outcome, status) {
-        (Outcome::Ok | Outcome::Skipped, _) => return None,
-        (Outcome::Failed, Some(status)) if is_called => {
+        (LedgerOutcome::Ok | LedgerOutcome::Skipped, _) => return None,
+        (LedgerOutcome::Failed, Some(status)) if is_called => {
             return Some(format!("its program answered {status}"));
         }
-        (Outcome::Failed, _) if let Some(exit) = exit_of(note) => {
+        (LedgerOutcome::Failed, _) if let Some(exit) = exit_of(note) => {
             return Some(format!("its program {exit}"));
         }
-        (Outcome::Failed, _) => "its program reported a failure",
-        (Outcome::Unknown, _) => "its program began and did not report an end in time",
-        (Outcome::Missed, _) if note.contains("may_call") => {
+        (LedgerOutcome::Failed, _) => "its program reported a failure",
+        (LedgerOutcome::Unknown, _) => "its program began and did not report an end in time",
+        (LedgerOutcome::Missed, _) if note.contains("may_call") => {
             "`may_call` does not allow its address"
         }
-        (Outcome::Missed, _) if is_called => "no machine reached its program in time",
-        (Outcome::Missed, _) => "no program took the run in time",
+        (LedgerOutcome::Missed, _) if is_called => "no machine reached its program in time",
+        (LedgerOutcome::Missed, _) => "no program took the run in time",
     };
     Some(text.to_owned())
 }
@@ -71,12 +71,12 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
         .iter()
         .rev()
         .map(|row| &row.end)
-        .filter(|end| end.outcome != Outcome::Skipped);
+        .filter(|end| end.outcome != LedgerOutcome::Skipped);
     let describe = |end: &End| reason(&task.definition, end.outcome, &end.note);
 
     if task.definition.is_always() {
         let is_recent_failure = |end: &&End| {
-            end.outcome == Outcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS
+            end.outcome == LedgerOutcome::Failed && now_ms.saturating_sub(end.at_ms) < RESTARTS_MS
         };
         let since_ms = ends
             .clone()
@@ -113,7 +113,7 @@ pub fn failure(task: &Task, now_ms: u64) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Outcome, reason};
+    use super::{LedgerOutcome, reason};
     use crate::tasks::definition::Document;
 
     #[test]
@@ -130,13 +130,13 @@ mod tests {
         let called = task(Some("http://127.0.0.1/"));
         let of_worker = task(None);
         assert_eq!(
-            reason(&called, Outcome::Failed, "500 patient 4711").unwrap(),
+            reason(&called, LedgerOutcome::Failed, "500 patient 4711").unwrap(),
             "its program answered 500"
         );
         assert_eq!(
-            reason(&of_worker, Outcome::Failed, "471 patients").unwrap(),
+            reason(&of_worker, LedgerOutcome::Failed, "471 patients").unwrap(),
             "its program reported a failure"
         );
-        assert_eq!(reason(&called, Outcome::Skipped, "500"), None);
+        assert_eq!(reason(&called, LedgerOutcome::Skipped, "500"), None);
     }
 }

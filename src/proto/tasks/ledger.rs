@@ -25,7 +25,7 @@ const CONTEXT: &[u8] = b"ledger row";
 
 /// Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Outcome {
+pub enum LedgerOutcome {
     Ok,
     Failed,
     /// The work began, and nobody reported its end.
@@ -36,7 +36,7 @@ pub enum Outcome {
     Skipped,
 }
 
-impl Outcome {
+impl LedgerOutcome {
     pub fn name(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -51,7 +51,7 @@ impl Outcome {
 /// How a try or a tick ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    pub outcome: Outcome,
+    pub outcome: LedgerOutcome,
     pub note: String,
     pub at_ms: u64,
 }
@@ -64,7 +64,7 @@ impl End {
     }
 
     /// Cuts a note that is too long.
-    pub fn new(outcome: Outcome, note: &str, at_ms: u64) -> Self {
+    pub fn new(outcome: LedgerOutcome, note: &str, at_ms: u64) -> Self {
         let (note, _cut) = note.split_at(note.floor_char_boundary(TASK_TEXT_BYTES_MAX));
         Self {
             outcome,
@@ -86,7 +86,7 @@ pub struct Try {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Row {
+pub struct LedgerRow {
     /// Rises within a task.
     pub number: u64,
     pub ticks: Ticks,
@@ -95,7 +95,7 @@ pub struct Row {
     pub end: End,
 }
 
-impl Row {
+impl LedgerRow {
     /// Encodes the row as a value for [`BUCKET`]. `node` is set for a task that runs on each node.
     pub fn encode(&self, node: Option<&str>) -> Vec<u8> {
         codec::seal(VERSION, CONTEXT, &(self, node))
@@ -108,19 +108,19 @@ impl Row {
 
 /// The latest rows of a task, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Rows(Vec<Row>);
+pub struct Rows(Vec<LedgerRow>);
 
 impl Rows {
-    pub fn all(&self) -> &[Row] {
+    pub fn all(&self) -> &[LedgerRow] {
         &self.0
     }
 
     /// The rows that never change again, and so may be copied.
-    pub fn settled(&self) -> impl Iterator<Item = &Row> {
+    pub fn settled(&self) -> impl Iterator<Item = &LedgerRow> {
         self.0.iter().take(LEDGER_ROWS_WAITING_MAX)
     }
 
-    pub(super) fn push(&mut self, row: Row) {
+    pub(super) fn push(&mut self, row: LedgerRow) {
         self.0.push(row);
         if self.0.len() <= LEDGER_ROWS_WAITING_MAX + 1 + LEDGER_ROWS_KEPT {
             return;
@@ -136,14 +136,14 @@ impl Rows {
             let outcome = if sum.end.outcome == next.end.outcome {
                 sum.end.outcome
             } else {
-                Outcome::Unknown
+                LedgerOutcome::Unknown
             };
             let end = End::new(
                 outcome,
                 "rows were added up while the ledger took no writes",
                 next.end.at_ms,
             );
-            *sum = Row {
+            *sum = LedgerRow {
                 number: sum.number,
                 ticks,
                 by_hand: false,

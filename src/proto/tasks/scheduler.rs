@@ -18,10 +18,10 @@ use super::lives::ENROLLED_MAX;
 use crate::mutant::Mutant;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{On, Overlap};
-use crate::tasks::ledger::{End, Outcome, Try};
+use crate::tasks::ledger::{End, LedgerOutcome, Try};
 use crate::tasks::program::{Holder, Life, Program, Programs};
 use crate::tasks::schedule::Ticks;
-use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
+use crate::tasks::state::{Decision, Leader, Run, Task, TaskChange, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{time, units};
@@ -106,7 +106,7 @@ pub struct Lease {
 
 /// What the driver does for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum SchedulerStep {
     Answer(TaskResponse),
     /// The driver commits the command and, if that succeeds, continues with the request `then`.
     Propose {
@@ -196,7 +196,7 @@ impl Scheduler {
             if task.definition.on == self.on
                 && let Some(decision) = self.timers(name, task, now).overdue(task, now)
             {
-                let change = Change::Decide {
+                let change = TaskChange::Decide {
                     leader: self.leader,
                     revision: task.revision,
                     at_ms: now.wall_ms,
@@ -208,12 +208,12 @@ impl Scheduler {
         commands
     }
 
-    pub fn handle(&mut self, tasks: &Tasks, request: TaskRequest, now: Now) -> Step {
+    pub fn handle(&mut self, tasks: &Tasks, request: TaskRequest, now: Now) -> SchedulerStep {
         if !self.record_activity(now) || tasks.leader > Some(self.leader) {
-            return Step::Answer(TaskResponse::NotReady);
+            return SchedulerStep::Answer(TaskResponse::NotReady);
         }
         if tasks.leader != Some(self.leader) {
-            return Step::Propose {
+            return SchedulerStep::Propose {
                 command: TaskCommand::Lead(self.leader),
                 then: request,
             };
@@ -231,21 +231,25 @@ impl Scheduler {
             TaskRequest::Beat { name, fence } => self
                 .beat(tasks, &name, fence, now)
                 .map(TaskResponse::Lease)
-                .map(Step::Answer),
-            TaskRequest::Program { program, is_new } => {
-                self.program(tasks, program, is_new, now).map(Step::Answer)
-            }
-            TaskRequest::Programs => Ok(Step::Answer(TaskResponse::Programs(
+                .map(SchedulerStep::Answer),
+            TaskRequest::Program { program, is_new } => self
+                .program(tasks, program, is_new, now)
+                .map(SchedulerStep::Answer),
+            TaskRequest::Programs => Ok(SchedulerStep::Answer(TaskResponse::Programs(
                 self.programs.list(now.steady_ms),
             ))),
             TaskRequest::Enrol { program, register } => self.enrol(tasks, program, register, now),
             TaskRequest::Challenge(life) => Ok(self.challenge(tasks, life, now)),
         };
-        step.unwrap_or_else(|error| Step::Answer(TaskResponse::Refused(error)))
+        step.unwrap_or_else(|error| SchedulerStep::Answer(TaskResponse::Refused(error)))
     }
 
     /// Refuses the requests of a session that is retired or about to be.
-    fn refuse_retired_session(&mut self, tasks: &Tasks, request: &TaskRequest) -> Option<Step> {
+    fn refuse_retired_session(
+        &mut self,
+        tasks: &Tasks,
+        request: &TaskRequest,
+    ) -> Option<SchedulerStep> {
         let life = match request {
             TaskRequest::Take { holder, .. } => holder.life.as_ref()?,
             TaskRequest::Program { program, .. } | TaskRequest::Enrol { program, .. } => {
@@ -258,20 +262,20 @@ impl Scheduler {
 
         if tasks.lives.is_retired(life) {
             self.programs.forget(life);
-            return Some(Step::Answer(TaskResponse::Refused(TaskError::LifeOver(
-                life.name.clone(),
-            ))));
+            return Some(SchedulerStep::Answer(TaskResponse::Refused(
+                TaskError::LifeOver(life.name.clone()),
+            )));
         }
         self.retiring
             .contains(&life.random)
             .then(|| self.retire(tasks, life.clone(), request.clone()))
     }
 
-    fn retire(&mut self, tasks: &Tasks, life: Life, then: TaskRequest) -> Step {
+    fn retire(&mut self, tasks: &Tasks, life: Life, then: TaskRequest) -> SchedulerStep {
         self.retiring
             .retain(|random| tasks.lives.all().any(|enrolled| enrolled.random == *random));
         self.retiring.insert(life.random);
-        Step::Propose {
+        SchedulerStep::Propose {
             command: TaskCommand::Retire {
                 life,
                 leader: self.leader,
@@ -295,7 +299,7 @@ impl Scheduler {
         program: Program,
         register: BucketId,
         now: Now,
-    ) -> Result<Step, TaskError> {
+    ) -> Result<SchedulerStep, TaskError> {
         let life = program.life.clone();
         let then = TaskRequest::Enrol {
             program: program.clone(),
@@ -304,7 +308,7 @@ impl Scheduler {
 
         self.programs.beat(program, now.steady_ms)?;
         if tasks.lives.is_enrolled(&life.to_string(), register) {
-            return Ok(Step::Answer(TaskResponse::Recorded));
+            return Ok(SchedulerStep::Answer(TaskResponse::Recorded));
         }
 
         // A silent session whose ids nobody requests stays enrolled until its room is needed.
@@ -318,7 +322,7 @@ impl Scheduler {
         }
 
         let url = self.programs.url(&life);
-        Ok(Step::Propose {
+        Ok(SchedulerStep::Propose {
             command: TaskCommand::Enrol {
                 life,
                 url,
@@ -328,12 +332,12 @@ impl Scheduler {
         })
     }
 
-    fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> Step {
+    fn challenge(&mut self, tasks: &Tasks, life: Life, now: Now) -> SchedulerStep {
         let silent_ms = self.silence_ms(&life, now);
         if tasks.lives.get(&life.to_string()).is_none() {
-            Step::Answer(TaskResponse::Recorded)
+            SchedulerStep::Answer(TaskResponse::Recorded)
         } else if silent_ms < life.timeout_ms {
-            Step::Answer(TaskResponse::Alive { silent_ms })
+            SchedulerStep::Answer(TaskResponse::Alive { silent_ms })
         } else {
             self.retire(tasks, life.clone(), TaskRequest::Challenge(life))
         }
@@ -391,7 +395,7 @@ impl Scheduler {
         holder: Holder,
         is_repeated: bool,
         now: Now,
-    ) -> Result<Step, TaskError> {
+    ) -> Result<SchedulerStep, TaskError> {
         let task = tasks.named(&name)?;
         if task.definition.call.is_some() == holder.life.is_some() {
             return Err(TaskError::conflict(
@@ -409,7 +413,7 @@ impl Scheduler {
                 .silence_ms(life, now.steady_ms)
                 .is_none_or(|ms| ms >= life.timeout_ms)
             {
-                return Ok(Step::Answer(TaskResponse::Silent));
+                return Ok(SchedulerStep::Answer(TaskResponse::Silent));
             }
         }
 
@@ -419,7 +423,7 @@ impl Scheduler {
             .is_some_and(|current| current.holder == holder)
             && let Ok(lease) = self.beat(tasks, &name, task.fence, now)
         {
-            return Ok(Step::Answer(TaskResponse::Lease(lease)));
+            return Ok(SchedulerStep::Answer(TaskResponse::Lease(lease)));
         }
 
         if self.starts.0 != now.steady_ms / 1000 {
@@ -436,18 +440,18 @@ impl Scheduler {
         };
 
         Ok(match next {
-            Err(ms) => Step::Answer(TaskResponse::Wait {
+            Err(ms) => SchedulerStep::Answer(TaskResponse::Wait {
                 ms: ms.min(TASK_ASK_MS_MAX),
             }),
             Ok(decision) => {
                 self.starts.1.insert(task.revision);
-                let change = Change::Decide {
+                let change = TaskChange::Decide {
                     leader: self.leader,
                     revision: task.revision,
                     at_ms: now.wall_ms,
                     decision,
                 };
-                Step::Propose {
+                SchedulerStep::Propose {
                     command: change.of(&name),
                     then: TaskRequest::Beat {
                         name,
@@ -716,7 +720,7 @@ impl Timers {
                     ..Ticks::one(cursor_ms)
                 },
                 false,
-                Outcome::Skipped,
+                LedgerOutcome::Skipped,
                 note,
             );
         }
@@ -724,7 +728,12 @@ impl Timers {
         if let Some(requested_ms) = task.requested_ms()
             && now_ms > requested_ms + definition.late_ms
         {
-            return pass(Ticks::one(requested_ms), true, Outcome::Missed, missed_note);
+            return pass(
+                Ticks::one(requested_ms),
+                true,
+                LedgerOutcome::Missed,
+                missed_note,
+            );
         }
 
         if task.paused || self.next_ms > now_ms {
@@ -737,15 +746,15 @@ impl Timers {
             return pass(
                 due_ticks(task.resumed_ms.min(now_ms)),
                 false,
-                Outcome::Skipped,
+                LedgerOutcome::Skipped,
                 "the task was paused",
             );
         }
 
         let (outcome, note) = if task.run.is_some() {
-            (Outcome::Skipped, "the run before had not ended")
+            (LedgerOutcome::Skipped, "the run before had not ended")
         } else {
-            (Outcome::Missed, missed_note)
+            (LedgerOutcome::Missed, missed_note)
         };
         if task.run.is_some() && definition.overlap == Overlap::Skip {
             return pass(due_ticks(now_ms), false, outcome, note);

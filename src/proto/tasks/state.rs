@@ -16,7 +16,7 @@ use crate::mutant::Mutant;
 use crate::privacy::private;
 use crate::tasks::TaskError;
 use crate::tasks::definition::{Definition, On};
-use crate::tasks::ledger::{End, Outcome, Row, Rows, Try};
+use crate::tasks::ledger::{End, LedgerOutcome, LedgerRow, Rows, Try};
 use crate::tasks::program::{Holder, Life};
 use crate::tasks::schedule::{Schedule, Ticks, tick_text};
 use ringfort_base::id::BucketId;
@@ -79,7 +79,7 @@ pub struct Task {
     /// The fence of the latest try.
     pub fence: u64,
     /// The fence and outcome of the latest report, which may be repeated.
-    reported: Option<(u64, Outcome)>,
+    reported: Option<(u64, LedgerOutcome)>,
     pub run: Option<Run>,
     pub rows: Rows,
 }
@@ -112,7 +112,7 @@ pub enum TaskCommand {
     },
     Change {
         name: String,
-        change: Box<Change>,
+        change: Box<TaskChange>,
     },
     /// Announces a leader, so that the decisions of earlier leaders are refused.
     Lead(Leader),
@@ -131,7 +131,7 @@ pub enum TaskCommand {
 
 /// A change of one task. It is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum TaskChange {
     Pause,
     Resume {
         at_ms: u64,
@@ -139,7 +139,7 @@ pub enum Change {
     RunNow {
         at_ms: u64,
     },
-    /// A holder reports the end of its try. [`Outcome::Missed`] means that nothing happened, so the
+    /// A holder reports the end of its try. [`LedgerOutcome::Missed`] means that nothing happened, so the
     /// try does not count.
     Report {
         fence: u64,
@@ -184,7 +184,7 @@ pub enum Decision {
     CloseSchedule { due: Option<Ticks> },
 }
 
-impl Change {
+impl TaskChange {
     pub fn of(self, name: &str) -> TaskCommand {
         TaskCommand::Change {
             name: name.to_owned(),
@@ -208,10 +208,10 @@ impl TaskCommand {
             }
             Self::Remove { name } => format!("removes task `{name}`"),
             Self::Change { name, change } => match **change {
-                Change::Pause => format!("pauses task `{name}`"),
-                Change::Resume { .. } => format!("resumes task `{name}`"),
-                Change::RunNow { .. } => format!("runs task `{name}` now"),
-                Change::Report { .. } | Change::Trim { .. } | Change::Decide { .. } => {
+                TaskChange::Pause => format!("pauses task `{name}`"),
+                TaskChange::Resume { .. } => format!("resumes task `{name}`"),
+                TaskChange::RunNow { .. } => format!("runs task `{name}` now"),
+                TaskChange::Report { .. } | TaskChange::Trim { .. } | TaskChange::Decide { .. } => {
                     format!("records a run of task `{name}`")
                 }
             },
@@ -326,7 +326,7 @@ impl Tasks {
             });
         }
 
-        task.change(name, Change::Report { fence, end }, self.leader)?;
+        task.change(name, TaskChange::Report { fence, end }, self.leader)?;
         if is_last {
             task.end_run();
         }
@@ -540,43 +540,43 @@ impl Task {
     fn change(
         &mut self,
         name: &str,
-        change: Change,
+        change: TaskChange,
         latest: Option<Leader>,
     ) -> Result<(), TaskError> {
         match change {
-            Change::Pause => self.paused = true,
-            Change::Resume { at_ms } if self.paused => {
+            TaskChange::Pause => self.paused = true,
+            TaskChange::Resume { at_ms } if self.paused => {
                 self.paused = false;
                 self.resumed_ms = at_ms;
             }
-            Change::Resume { .. } => {}
-            Change::RunNow { .. } if self.definition.is_always() => {
+            TaskChange::Resume { .. } => {}
+            TaskChange::RunNow { .. } if self.definition.is_always() => {
                 return Err(TaskError::conflict(
                     name,
                     "has no schedule: it runs whenever a program is there for it",
                 ));
             }
-            Change::RunNow { .. } if self.run.is_some() => {
+            TaskChange::RunNow { .. } if self.run.is_some() => {
                 return Err(TaskError::conflict(name, "has a run under way"));
             }
             // The time is made odd, so that its idempotency key differs from that of a tick on a
             // whole second.
-            Change::RunNow { at_ms } => self.requested_ms = at_ms | 1,
-            Change::Report { fence, end }
+            TaskChange::RunNow { at_ms } => self.requested_ms = at_ms | 1,
+            TaskChange::Report { fence, end }
                 if self.current().is_some_and(|current| current.fence == fence) =>
             {
                 self.reported = Some((fence, end.outcome));
                 self.end_try(end);
             }
-            Change::Report { fence, end } if self.reported == Some((fence, end.outcome)) => {}
-            Change::Report { fence, .. } => {
+            TaskChange::Report { fence, end } if self.reported == Some((fence, end.outcome)) => {}
+            TaskChange::Report { fence, .. } => {
                 return Err(TaskError::Fenced {
                     given: fence,
                     latest: self.fence,
                 });
             }
-            Change::Trim { copied } => self.rows.trim(copied),
-            Change::Decide {
+            TaskChange::Trim { copied } => self.rows.trim(copied),
+            TaskChange::Decide {
                 leader,
                 revision,
                 at_ms,
@@ -607,7 +607,7 @@ impl Task {
             Decision::Again { holder } => {
                 let silent = self.current().map(|current| current.holder.clone());
                 self.end_try(End::new(
-                    Outcome::Unknown,
+                    LedgerOutcome::Unknown,
                     "it fell silent, and another took over",
                     at_ms,
                 ));
@@ -617,7 +617,9 @@ impl Task {
                 }
                 self.begin_try(holder, silent, at_ms);
             }
-            Decision::Expire { note } => self.end_try(End::new(Outcome::Unknown, &note, at_ms)),
+            Decision::Expire { note } => {
+                self.end_try(End::new(LedgerOutcome::Unknown, &note, at_ms))
+            }
             Decision::GiveUp => self.end_run(),
             Decision::Pass {
                 ticks,
@@ -634,7 +636,7 @@ impl Task {
                         ticks,
                         false,
                         None,
-                        End::new(Outcome::Skipped, "the schedule was changed", at_ms),
+                        End::new(LedgerOutcome::Skipped, "the schedule was changed", at_ms),
                     );
                 }
             }
@@ -650,7 +652,7 @@ impl Task {
                     },
                     false,
                     None,
-                    End::new(Outcome::Skipped, &note, at_ms),
+                    End::new(LedgerOutcome::Skipped, &note, at_ms),
                 );
 
                 self.set_aside_ms = self.cursor_ms;
@@ -675,7 +677,7 @@ impl Task {
             by_hand,
             current: None,
             last_try: None,
-            end: End::new(Outcome::Missed, "", at_ms),
+            end: End::new(LedgerOutcome::Missed, "", at_ms),
         });
     }
 
@@ -699,14 +701,14 @@ impl Task {
             return;
         };
 
-        if end.outcome == Outcome::Missed {
+        if end.outcome == LedgerOutcome::Missed {
             if run.last_try.is_none() {
                 run.end = end;
             }
             return;
         }
 
-        let is_last = end.outcome == Outcome::Ok
+        let is_last = end.outcome == LedgerOutcome::Ok
             || ended.number >= self.definition.tries
             || self.definition.is_always();
         run.last_try = Some(ended);
@@ -724,7 +726,7 @@ impl Task {
 
     fn record(&mut self, ticks: Ticks, by_hand: bool, last_try: Option<Try>, end: End) {
         // A change writes one row at most, and revisions do not repeat even after a recovery.
-        self.rows.push(Row {
+        self.rows.push(LedgerRow {
             number: self.revision,
             ticks,
             by_hand,

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use super::TaskError;
 use super::definition::{Document, On};
-use super::ledger::{BUCKET, End, Outcome, Row};
+use super::ledger::{BUCKET, End, LedgerOutcome, LedgerRow};
 use super::program::{Holder, Life, Program};
 use super::schedule::Ticks;
-use super::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
-use super::state::{Change, Decision, FENCE_JUMP, Leader, Task, TaskCommand, Tasks};
+use super::scheduler::{Lease, Now, Scheduler, SchedulerStep, TaskRequest, TaskResponse};
+use super::state::{Decision, FENCE_JUMP, Leader, Task, TaskChange, TaskCommand, Tasks};
 use crate::control::layout::tests::grown;
 use crate::control::{Command, State};
 use ringfort_base::codec;
@@ -85,8 +85,8 @@ impl Site {
 
     fn ask(&mut self, request: TaskRequest) -> TaskResponse {
         match self.scheduler.handle(&self.tasks, request, self.now) {
-            Step::Answer(response) => response,
-            Step::Propose { command, then } => {
+            SchedulerStep::Answer(response) => response,
+            SchedulerStep::Propose { command, then } => {
                 self.tasks.apply(command).unwrap();
                 self.ask(then)
             }
@@ -111,9 +111,9 @@ impl Site {
     }
 
     fn done(&mut self, fence: u64) -> Result<(), TaskError> {
-        let end = End::new(Outcome::Ok, "", self.now.wall_ms);
+        let end = End::new(LedgerOutcome::Ok, "", self.now.wall_ms);
         self.tasks
-            .apply(Change::Report { fence, end }.of("t"))
+            .apply(TaskChange::Report { fence, end }.of("t"))
             .map(drop)
     }
 
@@ -298,10 +298,12 @@ fn a_tick_during_a_run_is_skipped_or_waits_and_a_pause_is_one_row() {
         site.wait(61);
         site.done(1).unwrap();
         assert_eq!(site.run_at(site.now.wall_ms), next);
-        site.tasks.apply(Change::Pause.of("t")).unwrap();
+        site.tasks.apply(TaskChange::Pause.of("t")).unwrap();
         assert_eq!(site.run_at(START + 9 * MINUTE), None);
         let at_ms = site.now.wall_ms;
-        site.tasks.apply(Change::Resume { at_ms }.of("t")).unwrap();
+        site.tasks
+            .apply(TaskChange::Resume { at_ms }.of("t"))
+            .unwrap();
         assert_eq!(
             (site.run_at(site.now.wall_ms), &site.rows()[2..]),
             (None, &[("skipped", 7)][..])
@@ -314,7 +316,7 @@ fn a_lost_answer_costs_no_try_and_a_pause_lets_none_follow() {
     let mut site = Site::new(json!({ "every": "1m" }));
     site.wait(60);
     assert_eq!(site.take("a").unwrap(), site.take("a").unwrap());
-    site.tasks.apply(Change::Pause.of("t")).unwrap();
+    site.tasks.apply(TaskChange::Pause.of("t")).unwrap();
     site.wait(10);
     assert_eq!((site.take("b"), site.rows()), (None, vec![("unknown", 1)]));
 }
@@ -447,7 +449,7 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
     let leader = Leader { term: 3, node: 2 };
     let end = |outcome| End::new(outcome, "note", 9);
     let decide = |revision, decision| {
-        Change::Decide {
+        TaskChange::Decide {
             leader,
             revision,
             at_ms: 8,
@@ -485,20 +487,20 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
             Decision::Pass {
                 ticks: Ticks::one(6),
                 by_hand: false,
-                end: end(Outcome::Missed),
+                end: end(LedgerOutcome::Missed),
             },
         ),
         decide(6, Decision::Rewind),
-        Change::RunNow { at_ms: 7 }.of("t"),
+        TaskChange::RunNow { at_ms: 7 }.of("t"),
         decide(8, begin(7, true)),
-        Change::Report {
+        TaskChange::Report {
             fence: 3,
-            end: end(Outcome::Failed),
+            end: end(LedgerOutcome::Failed),
         }
         .of("t"),
-        Change::Pause.of("t"),
-        Change::Resume { at_ms: 4 }.of("t"),
-        Change::Trim { copied: 1 }.of("t"),
+        TaskChange::Pause.of("t"),
+        TaskChange::Resume { at_ms: 4 }.of("t"),
+        TaskChange::Trim { copied: 1 }.of("t"),
         put("t", json!({ "every": "1h" })),
         decide(13, Decision::CloseSchedule { due: None }),
         put("t", json!({ "cron": "@daily" })),
@@ -526,7 +528,7 @@ fn commands_state_and_rows_are_stored_in_these_bytes() {
         row.encode(Some("n1")),
     ];
     assert_eq!(
-        Row::decode(&stored[2]),
+        LedgerRow::decode(&stored[2]),
         Some((row.clone(), Some("n1".to_owned())))
     );
     assert_eq!(

@@ -67,7 +67,7 @@ struct LastRead {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub enum TrackerEffect {
     /// Read this key by quorum. The read must fail unless it includes the reporter's copy.
     Read {
         key: Blob,
@@ -290,13 +290,13 @@ impl Tracker {
         self.queue.extend(std::mem::take(&mut self.deferred));
     }
 
-    pub fn poll_effect(&mut self, now_ms: u64) -> Option<Effect> {
+    pub fn poll_effect(&mut self, now_ms: u64) -> Option<TrackerEffect> {
         let has_begun = self.last_reset_ms.is_some()
             || now_ms >= self.began_ms + START_WAIT_MS
             || self.owners.values().all(|owner| owner.cursor.is_some());
         if has_begun && std::mem::take(&mut self.needs_reset) {
             self.last_reset_ms = Some(now_ms);
-            return Some(Effect::Reset);
+            return Some(TrackerEffect::Reset);
         }
 
         while self.reading.len() < READS_MAX {
@@ -322,7 +322,7 @@ impl Tracker {
                 .min_by_key(|node| *node != self.me || pending.failing_since_ms.is_some());
             if reporter.is_some() || pending.is_forced {
                 self.reading.insert(key.clone(), (pending, reporter));
-                return Some(Effect::Read { key, reporter });
+                return Some(TrackerEffect::Read { key, reporter });
             }
 
             // Only unresponsive owners hold the write. It may still be acknowledged, so the key

@@ -24,7 +24,7 @@ static PANIC_IN_FEED: AtomicBool = AtomicBool::new(false);
 static LOCK: Mutex<()> = Mutex::new(());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Failure {
+enum DrillFailure {
     PanicRequest,
     /// While a response body is being sent.
     PanicBody,
@@ -39,23 +39,23 @@ enum Failure {
     Loop,
 }
 
-const ALL: [(&str, Failure); 10] = [
-    ("panic-request", Failure::PanicRequest),
-    ("panic-body", Failure::PanicBody),
-    ("panic-feed", Failure::PanicFeed),
-    ("panic-task", Failure::PanicTask),
-    ("abort", Failure::Abort),
-    ("segv", Failure::Segv),
-    ("deadlock", Failure::Deadlock),
-    ("exit1", Failure::Exit1),
-    ("oom", Failure::Oom),
-    ("exit1-always", Failure::Loop),
+const ALL: [(&str, DrillFailure); 10] = [
+    ("panic-request", DrillFailure::PanicRequest),
+    ("panic-body", DrillFailure::PanicBody),
+    ("panic-feed", DrillFailure::PanicFeed),
+    ("panic-task", DrillFailure::PanicTask),
+    ("abort", DrillFailure::Abort),
+    ("segv", DrillFailure::Segv),
+    ("deadlock", DrillFailure::Deadlock),
+    ("exit1", DrillFailure::Exit1),
+    ("oom", DrillFailure::Oom),
+    ("exit1-always", DrillFailure::Loop),
 ];
 
 /// The failures that the file named at the last poll.
 pub(super) struct Failures {
     node: NodeId,
-    seen: BTreeSet<Failure>,
+    seen: BTreeSet<DrillFailure>,
 }
 
 impl Failures {
@@ -63,7 +63,7 @@ impl Failures {
     /// `exit1-always` is the exception.
     pub(super) fn begin(text: &str, node: NodeId) -> Self {
         let mut seen = named(text, node);
-        seen.remove(&Failure::Loop);
+        seen.remove(&DrillFailure::Loop);
         Self { node, seen }
     }
 
@@ -77,7 +77,7 @@ impl Failures {
     }
 }
 
-fn named(text: &str, node: NodeId) -> BTreeSet<Failure> {
+fn named(text: &str, node: NodeId) -> BTreeSet<DrillFailure> {
     keywords_for(node, text)
         .split_whitespace()
         .filter_map(|word| ALL.iter().find(|(name, _)| *name == word))
@@ -115,20 +115,20 @@ fn take_flag(flag: &AtomicBool) -> bool {
 }
 
 #[expect(clippy::panic, reason = "a drill: this is what it is for")]
-fn fail(failure: Failure) {
+fn fail(failure: DrillFailure) {
     tracing::warn!(?failure, "a drill makes this node fail");
     match failure {
-        Failure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
-        Failure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
-        Failure::PanicFeed => PANIC_IN_FEED.store(true, Ordering::SeqCst),
-        Failure::PanicTask => drop(worker::spawn("drilled task", async {
+        DrillFailure::PanicRequest => PANIC_IN_REQUEST.store(true, Ordering::SeqCst),
+        DrillFailure::PanicBody => PANIC_IN_BODY.store(true, Ordering::SeqCst),
+        DrillFailure::PanicFeed => PANIC_IN_FEED.store(true, Ordering::SeqCst),
+        DrillFailure::PanicTask => drop(worker::spawn("drilled task", async {
             panic!("a drill made this task panic")
         })),
-        Failure::Abort => std::process::abort(),
-        Failure::Segv => memory::segfault(),
-        Failure::Deadlock => block_all_threads(),
-        Failure::Exit1 | Failure::Loop => exit::drill(),
-        Failure::Oom => exhaust_memory(),
+        DrillFailure::Abort => std::process::abort(),
+        DrillFailure::Segv => memory::segfault(),
+        DrillFailure::Deadlock => block_all_threads(),
+        DrillFailure::Exit1 | DrillFailure::Loop => exit::drill(),
+        DrillFailure::Oom => exhaust_memory(),
     }
 }
 
@@ -176,7 +176,7 @@ fn exhaust_memory() {
 
 #[cfg(test)]
 mod tests {
-    use super::{Failure, Failures, named};
+    use super::{DrillFailure, Failures, named};
     use ringfort_base::id::NodeId;
 
     #[test]
@@ -184,11 +184,11 @@ mod tests {
         let failures_in = |text| named(text, NodeId(2)).into_iter().collect::<Vec<_>>();
         assert_eq!(
             failures_in("bulk abort@2 segv@1 loss=5 oom nonsense@2"),
-            [Failure::Abort, Failure::Oom]
+            [DrillFailure::Abort, DrillFailure::Oom]
         );
         assert_eq!(failures_in("abort@22 abort@ @2"), []);
         let before = Failures::begin("abort@2 exit1-always@2", NodeId(2));
-        assert!(before.seen.contains(&Failure::Abort));
-        assert!(!before.seen.contains(&Failure::Loop));
+        assert!(before.seen.contains(&DrillFailure::Abort));
+        assert!(!before.seen.contains(&DrillFailure::Loop));
     }
 }

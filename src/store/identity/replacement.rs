@@ -26,7 +26,7 @@ use ringfort_base::file::Privacy;
 use ringfort_base::id::ClusterId;
 use ringfort_base::redact::Redacted;
 use ringfort_base::{checksum, codec};
-use ringfort_proto::control::trust::Step;
+use ringfort_proto::control::trust::TrustStep;
 
 pub(super) const NEW_FILE: &str = "ca-new.key";
 pub(super) const OLD_FILE: &str = "ca-old.pem";
@@ -136,24 +136,24 @@ pub fn find(dir: &Path, authority: [u8; 32]) -> Result<Option<Redacted<String>>,
 
 /// Performs one step of the replacement. Returns false, and changes nothing, if this node must
 /// first [`receive`] the authority.
-pub fn take_step(dir: &Path, authority: [u8; 32], step: Step) -> Result<bool, IdentityError> {
+pub fn take_step(dir: &Path, authority: [u8; 32], step: TrustStep) -> Result<bool, IdentityError> {
     let _settled = settled(dir)?;
     let current = server::authority(dir)?;
     let is_current = sha256(&current) == Some(authority);
     let is_prepared = read(dir, NEW_FILE)?.and_then(|pem| sha256(&pem)) == Some(authority);
 
     match step {
-        Step::Cancel if is_prepared => remove_durably(dir, NEW_FILE)?,
-        Step::Cancel => {}
+        TrustStep::Cancel if is_prepared => remove_durably(dir, NEW_FILE)?,
+        TrustStep::Cancel => {}
         _ if !is_current && !is_prepared => return Ok(false),
-        Step::Switch | Step::Finish if !is_current => {
+        TrustStep::Switch | TrustStep::Finish if !is_current => {
             commit_switch(dir, &current)?;
             complete(dir)?;
         }
-        Step::Prepare | Step::Switch | Step::Finish => {}
+        TrustStep::Prepare | TrustStep::Switch | TrustStep::Finish => {}
     }
 
-    if step == Step::Finish {
+    if step == TrustStep::Finish {
         remove_durably(dir, OLD_FILE)?;
     }
     Ok(true)
@@ -232,13 +232,13 @@ mod tests {
             let who = identity::create(dir, "n1").unwrap();
             let old = server::authority(dir).unwrap();
             let pin = peer::public_key(dir).unwrap();
-            assert!(!take_step(dir, [1; 32], Step::Switch).unwrap());
+            assert!(!take_step(dir, [1; 32], TrustStep::Switch).unwrap());
             let new = create(dir, who.cluster).unwrap();
             let pem = find(dir, new).unwrap().unwrap();
 
             let obstacle = dir.join(format!("{stops_at}.new"));
             fs::create_dir(&obstacle).unwrap();
-            assert!(take_step(dir, new, Step::Switch).is_err());
+            assert!(take_step(dir, new, TrustStep::Switch).is_err());
             assert!(
                 server::issue(dir, &who, &[], 0)
                     .unwrap()
@@ -263,7 +263,7 @@ mod tests {
             );
             assert_eq!(certificate::of_node(&own).unwrap().key, pin);
             assert!(files.authority.ends_with(&old));
-            assert!(take_step(dir, new, Step::Finish).unwrap());
+            assert!(take_step(dir, new, TrustStep::Finish).unwrap());
             assert!(other(dir).unwrap().is_none());
             assert!(is_or_was(dir, sha256(&old).unwrap()).unwrap());
         }

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use self::files::{Appender, ChunkFiles, FileId, Pointer};
 use crate::index::fjall::{FjallIndex, PreparedSalvage, from_io};
 use crate::index::position::IndexPosition;
-use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
+use crate::index::{FrozenScan, Index, IndexChange, IndexError, Visit};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::BucketId;
 use ringfort_proto::kv::key::IndexKey;
@@ -223,7 +223,7 @@ impl Index for ChunkedIndex {
             .map_or(Ok(None), |stored| self.resolve(key, stored))
     }
 
-    fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
+    fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
         for change in changes {
             self.apply_shared(&[(change.key, change.object.map(RecordBytes::new))])?;
             if self.is_full() {

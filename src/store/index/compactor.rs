@@ -33,7 +33,7 @@ const UNPACED_WORK: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-struct State {
+struct CompactorState {
     is_woken: bool,
     is_short: bool,
     is_closed: bool,
@@ -44,7 +44,7 @@ struct State {
 
 #[derive(Default)]
 struct Shared {
-    state: Mutex<State>,
+    state: Mutex<CompactorState>,
     changed: Condvar,
     garbage_bytes: AtomicU64,
     /// Held during each merge, and during a salvage.

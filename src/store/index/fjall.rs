@@ -36,7 +36,9 @@ use crate::index::position::IndexPosition;
 use crate::index::salvage::{self, LostRange, Replacements, Salvage};
 use crate::index::table_check::TableCheck;
 use crate::index::view::Views;
-use crate::index::{Change, END_OF_KEYS, FrozenScan, Index, IndexError, Visit, directory, voice};
+use crate::index::{
+    END_OF_KEYS, FrozenScan, Index, IndexChange, IndexError, Visit, directory, voice,
+};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
@@ -455,7 +457,7 @@ impl Index for FjallIndex {
         Ok(found.map_err(|error| from_lsm(&error))?.map(Into::into))
     }
 
-    fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
+    fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
         let mut memtable = self.await_tables()?;
         for change in changes {
             if self.insert(&memtable, change.key, change.object.map(RecordBytes::new)) {

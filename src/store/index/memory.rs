@@ -8,7 +8,7 @@ use std::time::Instant;
 use parking_lot::RwLock;
 
 use crate::index::position::IndexPosition;
-use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
+use crate::index::{FrozenScan, Index, IndexChange, IndexError, Visit};
 use crate::journal::writer::RecordBytes;
 
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ impl Index for MemoryIndex {
         Ok(self.map.read().get(key).cloned())
     }
 
-    fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
+    fn apply(&self, changes: &[IndexChange<'_>]) -> Result<(), IndexError> {
         let mut map = self.map.write();
         for change in changes {
             match change.object {

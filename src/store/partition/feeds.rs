@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::record::{self, Record};
+use super::record::{self, JournalRecord};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
@@ -50,7 +50,7 @@ impl Feeds {
         for record in records {
             // A removal changes no value: the key has moved to other owners, or was dead long
             // before.
-            let Some(Record::Object { key, .. }) = record::decode(record) else {
+            let Some(JournalRecord::Object { key, .. }) = record::decode(record) else {
                 continue;
             };
             let key = IndexKey::of_record(key);

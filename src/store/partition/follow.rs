@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::fields::indexer::Indexer;
-use crate::index::{Change, Index, IndexError};
+use crate::index::{Index, IndexChange, IndexError};
 use crate::journal::writer::RecordBytes;
 use crate::journal::writer::Sequence;
 use crate::journal::{Position, writer};
-use crate::partition::record::Record;
+use crate::partition::record::JournalRecord;
 use crate::partition::{Shared, record};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::INDEX_STALL_EXIT;
@@ -41,7 +41,7 @@ const REMOVALS_FLUSHED_WITHIN: Duration = Duration::from_secs(240);
 
 /// Why the index stopped accepting changes.
 #[derive(Debug, Clone)]
-pub struct Failure {
+pub struct IndexFailure {
     pub reason: String,
     /// The disk was full. The index is intact.
     pub full: bool,
@@ -74,12 +74,12 @@ struct Queue {
     applied: Sequence,
     /// When the thread began its current step.
     busy_since: Option<Instant>,
-    failed: Option<Failure>,
+    failed: Option<IndexFailure>,
     /// A checkpoint is requested once this record is applied.
     checkpoint_after: Option<Sequence>,
     /// The next checkpoint runs even if the journal needs none.
     is_forced: bool,
-    /// Whether checkpoints are suspended: see [`Progress::suspend_checkpoints`].
+    /// Whether checkpoints are suspended: see [`FollowerProgress::suspend_checkpoints`].
     are_checkpoints_suspended: bool,
     closed: bool,
     ended: bool,
@@ -87,13 +87,13 @@ struct Queue {
 
 /// The progress of the index, shared by its thread, writers and waiting readers.
 #[derive(Default)]
-pub struct Progress {
+pub struct FollowerProgress {
     queue: Mutex<Queue>,
     work: Condvar,
     done: Condvar,
 }
 
-impl Progress {
+impl FollowerProgress {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock()
     }
@@ -110,7 +110,7 @@ impl Progress {
         })
     }
 
-    pub fn failure(&self) -> Option<Failure> {
+    pub fn failure(&self) -> Option<IndexFailure> {
         self.lock().failed.clone()
     }
 
@@ -178,7 +178,7 @@ impl Progress {
 /// Runs on the journal's thread and queues durable groups for the index thread.
 pub struct Follower<I> {
     pub(super) shared: Arc<Shared<I>>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<FollowerProgress>,
 }
 
 impl<I: Index> writer::Follower for Follower<I> {
@@ -222,7 +222,10 @@ impl<I: Index> writer::Follower for Follower<I> {
         }
 
         for record in records {
-            if let Some((key, _)) = record::decode(record).as_ref().and_then(Record::change) {
+            if let Some((key, _)) = record::decode(record)
+                .as_ref()
+                .and_then(JournalRecord::change)
+            {
                 evict_from_overlay(
                     &self.shared,
                     &IndexKey::of_record(key),
@@ -289,7 +292,7 @@ pub(super) fn keep_newest(changes: &mut Vec<(&[u8], Option<RecordBytes>)>) {
 
 pub(super) struct IndexWriter<I> {
     pub(super) shared: Arc<Shared<I>>,
-    pub(super) progress: Arc<Progress>,
+    pub(super) progress: Arc<FollowerProgress>,
     /// Reports the position of a checkpoint to the journal.
     pub(super) prove: Box<dyn Fn(Position) + Send>,
     pub(super) fields: Indexer,
@@ -333,7 +336,7 @@ impl<I: Index> IndexWriter<I> {
             queue.busy_since = None;
             if let Err(error) = &done {
                 tracing::error!(%error, "the index does not follow; reads go on, the journal keeps what it misses");
-                queue.failed = Some(Failure {
+                queue.failed = Some(IndexFailure {
                     reason: error.to_string(),
                     full: matches!(error, IndexError::Full { .. }),
                 });
@@ -441,7 +444,10 @@ impl<I: Index> IndexWriter<I> {
     fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
         let mut changes = Vec::with_capacity(batch.records.len());
         for bytes in &batch.records {
-            if let Some((key, _)) = record::decode(bytes).as_ref().and_then(Record::change) {
+            if let Some((key, _)) = record::decode(bytes)
+                .as_ref()
+                .and_then(JournalRecord::change)
+            {
                 changes.push((key, record::object_in(bytes)));
             }
         }
@@ -451,7 +457,7 @@ impl<I: Index> IndexWriter<I> {
         let on_progress = || self.progress.lock().busy_since = Some(time::mono());
         self.fields.follow(
             &self.shared.index,
-            &Change::all_of(&changes),
+            &IndexChange::all_of(&changes),
             false,
             &on_progress,
         )?;

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::journal::writer::RecordBytes;
-use crate::partition::record::{self, Record};
+use crate::partition::record::{self, JournalRecord};
 use ringfort_proto::change_log::entry::{self, Slot};
 use ringfort_proto::kv::key::IndexKey;
 
@@ -31,7 +31,7 @@ impl LogEvents {
 
         let event = |bytes: &RecordBytes| {
             let record = record::decode(bytes);
-            let (key, object) = record.as_ref().and_then(Record::change)?;
+            let (key, object) = record.as_ref().and_then(JournalRecord::change)?;
             let key = IndexKey::of_record(key);
             if !entry::is_log(key.bucket()) {
                 return None;

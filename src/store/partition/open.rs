@@ -18,7 +18,7 @@ use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
 use crate::journal::writer::{Journal, OnPoison};
 use crate::journal::{JournalError, Position, Report, Sizes, recovery};
-use crate::partition::follow::{Follower, IndexWriter, Progress};
+use crate::partition::follow::{Follower, FollowerProgress, IndexWriter};
 use crate::partition::replay::Replay;
 use crate::partition::summaries::{self, Before, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
@@ -241,7 +241,7 @@ fn open_with<D: Disk, I: Index>(
         Some(log.position().group),
     )?;
 
-    let progress = Arc::new(Progress::default());
+    let progress = Arc::new(FollowerProgress::default());
     let applied = log.position();
     let follower = Follower {
         shared: Arc::clone(&shared),
@@ -284,7 +284,7 @@ fn write_incarnation<D: Disk>(
 
 fn spawn_index_thread<D: Disk, I: Index>(
     shared: &Arc<Shared<I>>,
-    progress: &Arc<Progress>,
+    progress: &Arc<FollowerProgress>,
     journal: &Arc<Journal<D>>,
     fields: Indexer,
     applied: Position,

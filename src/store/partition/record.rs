@@ -20,14 +20,14 @@ const BARRIER: u8 = 3;
 const REMOVAL: u8 = 4;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Record<'a> {
+pub enum JournalRecord<'a> {
     Object { key: &'a [u8], object: &'a [u8] },
     Incarnation(Incarnation),
     Barrier,
     Removal { key: &'a [u8] },
 }
 
-impl<'a> Record<'a> {
+impl<'a> JournalRecord<'a> {
     /// The key that the record changes and its new object, which is `None` for a removal.
     pub fn change(&self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         match self {
@@ -58,7 +58,7 @@ pub fn of_sealed(key: &IndexKey, sealed: &[u8]) -> RecordBytes {
 
 /// The sealed object in a record, without a copy.
 pub fn object_in(record: &RecordBytes) -> Option<RecordBytes> {
-    let Record::Object { object, .. } = decode(record)? else {
+    let JournalRecord::Object { object, .. } = decode(record)? else {
         return None;
     };
     Some(record.slice(record.len() - object.len()..))
@@ -77,8 +77,8 @@ pub fn encode_start(incarnation: Incarnation) -> [Vec<u8>; 2] {
 }
 
 /// Whether a group is the first that a release before 0.5.0 wrote after its start.
-pub fn is_start_of_older_release(group: &[Record<'_>]) -> bool {
-    matches!(group, [Record::Incarnation(_)])
+pub fn is_start_of_older_release(group: &[JournalRecord<'_>]) -> bool {
+    matches!(group, [JournalRecord::Incarnation(_)])
 }
 
 pub fn encode_barrier() -> Vec<u8> {
@@ -90,19 +90,19 @@ pub fn encode_removal(key: &IndexKey) -> Vec<u8> {
 }
 
 /// Returns `None` for a record that this release does not know.
-pub fn decode(record: &[u8]) -> Option<Record<'_>> {
+pub fn decode(record: &[u8]) -> Option<JournalRecord<'_>> {
     let (kind, rest) = record.split_first()?;
     match *kind {
         OBJECT => {
             let (len, rest) = rest.split_first_chunk::<2>()?;
             let (key, object) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
-            Some(Record::Object { key, object })
+            Some(JournalRecord::Object { key, object })
         }
-        INCARNATION => Some(Record::Incarnation(Incarnation(u64::from_le_bytes(
+        INCARNATION => Some(JournalRecord::Incarnation(Incarnation(u64::from_le_bytes(
             rest.try_into().ok()?,
         )))),
-        REMOVAL => Some(Record::Removal { key: rest }),
-        BARRIER => rest.is_empty().then_some(Record::Barrier),
+        REMOVAL => Some(JournalRecord::Removal { key: rest }),
+        BARRIER => rest.is_empty().then_some(JournalRecord::Barrier),
         _ => None,
     }
 }

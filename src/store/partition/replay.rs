@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::disk::Disk;
 use crate::index::position::IndexPosition;
 use crate::index::salvage::LostRange;
-use crate::index::{Change, Index, IndexError};
+use crate::index::{Index, IndexChange, IndexError};
 use crate::journal::superblock::Superblock;
 use crate::journal::writer::RecordBytes;
 use crate::journal::{JournalError, recovery};
@@ -17,7 +17,7 @@ use crate::partition::Shared;
 use crate::partition::fields::indexer::Indexer;
 use crate::partition::follow::keep_newest;
 use crate::partition::open::OpenError;
-use crate::partition::record::{self, Record};
+use crate::partition::record::{self, JournalRecord};
 use crate::partition::salvage::JournalTail;
 use ringfort_proto::kv::key::IndexKey;
 
@@ -137,7 +137,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
             .collect::<Result<_, _>>()?;
 
         let mut changes = Vec::with_capacity(records.len());
-        for (key, object) in decoded.iter().filter_map(Record::change) {
+        for (key, object) in decoded.iter().filter_map(JournalRecord::change) {
             IndexKey::parse(key).ok_or_else(unknown)?;
             changes.push((key, object.map(RecordBytes::new)));
         }
@@ -168,7 +168,7 @@ impl<'a, D: Disk, I: Index> Replay<'a, D, I> {
         }
 
         self.fields
-            .follow(index, &Change::all_of(changes), true, &|| ())?;
+            .follow(index, &IndexChange::all_of(changes), true, &|| ())?;
         summaries.replay(index, changes, number, is_foreign)
     }
 

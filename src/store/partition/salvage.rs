@@ -12,7 +12,7 @@ use crate::index::{Index, IndexError};
 use crate::journal::salvage::{self, Salvage};
 use crate::journal::writer::RecordBytes;
 use crate::partition::open::DiskStore;
-use crate::partition::record::{self, Record};
+use crate::partition::record::{self, JournalRecord};
 use crate::partition::summaries::Repairing;
 use crate::partition::{Origin, Pending, Shared, Store, StoreError};
 use ringfort_base::codec;
@@ -84,8 +84,11 @@ impl JournalTail {
             .groups
             .range(self.groups.clone())
             .flat_map(|(_, records)| records);
-        let changes =
-            records.filter_map(|bytes| record::decode(bytes).as_ref().and_then(Record::change));
+        let changes = records.filter_map(|bytes| {
+            record::decode(bytes)
+                .as_ref()
+                .and_then(JournalRecord::change)
+        });
         let last: BTreeMap<_, _> = changes.filter(|(key, _)| is_selected(key)).collect();
         last.into_iter()
             .map(|(key, object)| (key, object.map(RecordBytes::new)))

@@ -23,7 +23,7 @@ use crate::journal::salvage::{self, Salvage};
 use crate::journal::{JournalError, format, superblock};
 use crate::partition::fields::indexer;
 use crate::partition::open::{self, OpenError, Owner, SIZES};
-use crate::partition::record::{self, Record};
+use crate::partition::record::{self, JournalRecord};
 use crate::partition::summaries;
 use ringfort_base::limits::GROUP_BYTES_MAX;
 use ringfort_base::rng;
@@ -169,7 +169,10 @@ impl JournalRepair {
     }
 
     fn add(&mut self, bytes: Vec<u8>) {
-        if let Some((key, _)) = record::decode(&bytes).as_ref().and_then(Record::change) {
+        if let Some((key, _)) = record::decode(&bytes)
+            .as_ref()
+            .and_then(JournalRecord::change)
+        {
             self.lost_keys.remove(&IndexKey::of_record(key));
             self.records.push(bytes);
         }
@@ -178,7 +181,7 @@ impl JournalRepair {
     /// Takes a record of a damaged group if it is an object, whose own checksum covers it and its
     /// key.
     fn add_unverified(&mut self, bytes: Vec<u8>) {
-        let Some(Record::Object { key, object }) = record::decode(&bytes) else {
+        let Some(JournalRecord::Object { key, object }) = record::decode(&bytes) else {
             return;
         };
         let Some(key) = IndexKey::parse(key) else {
@@ -282,7 +285,7 @@ fn start_of_last_run(salvage: &Salvage) -> u64 {
 }
 
 fn time_of(record: &[u8]) -> Option<u64> {
-    let Record::Object { key, object } = record::decode(record)? else {
+    let JournalRecord::Object { key, object } = record::decode(record)? else {
         return None;
     };
     let object = Object::decode(&IndexKey::of_record(key), object).ok()?;

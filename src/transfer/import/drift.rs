@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use futures_util::future;
 use serde_json::{Map, Value};
 
-use super::rows::Entry;
+use super::rows::ImportEntry;
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::requests::ReadOptions;
@@ -47,7 +47,7 @@ pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 impl Sample {
     /// Adds the row to the sample if it is a small JSON object and its key digest is among the
     /// smallest so far.
-    pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
+    pub(super) fn offer(&mut self, digest: u64, entry: &ImportEntry) {
         let has_room = self.0.len() < SAMPLE_ROWS_MAX
             || self
                 .0

@@ -14,7 +14,7 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::import::rows::{Entry, Rejection, key_candidates, parse_fields};
+use crate::import::rows::{ImportEntry, Rejection, key_candidates, parse_fields};
 use crate::import::text::content_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, time};
@@ -170,7 +170,7 @@ pub fn check_first_line(text: &[u8]) -> io::Result<()> {
 }
 
 /// Parses a line, and the bucket's definition if the line has one.
-pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<SourceBucket>), Rejection> {
+pub fn read(text: &[u8], now_ms: u64) -> Result<(ImportEntry, Option<SourceBucket>), Rejection> {
     let reject = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text).map_err(|error| {
         (
@@ -201,7 +201,7 @@ pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<SourceBucket>), R
         .into_iter()
         .filter_map(|value| parse_action(value, now_ms).transpose())
         .collect::<Result<_, _>>()?;
-    Ok((Entry { key, values }, definition))
+    Ok((ImportEntry { key, values }, definition))
 }
 
 /// The write that stores a line's value. `None` for an expired value.

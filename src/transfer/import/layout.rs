@@ -54,7 +54,7 @@ pub struct Layout {
 }
 
 /// A row of the sample.
-struct Record {
+struct SampleRow {
     line: u64,
     fields: Vec<String>,
     begins_quoted: bool,
@@ -63,7 +63,7 @@ struct Record {
     is_spaced: bool,
 }
 
-impl Record {
+impl SampleRow {
     /// The number of fields up to the last non-empty one.
     fn width(&self) -> usize {
         self.fields
@@ -109,7 +109,7 @@ impl Record {
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
-    fn has_numeric_column(&self, below: &[Record]) -> bool {
+    fn has_numeric_column(&self, below: &[SampleRow]) -> bool {
         let width = self.width();
         (0..width)
             .filter(|index| !self.field(*index).is_empty())
@@ -142,11 +142,11 @@ pub fn is_number(field: &str) -> bool {
 
 impl Sample<'_> {
     /// Parses the first rows of the sample. Omits a last row that may be cut off.
-    fn records(self, separator: u8) -> Vec<Record> {
+    fn records(self, separator: u8) -> Vec<SampleRow> {
         let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else {
             return Vec::new();
         };
-        let mut records = Vec::<Record>::new();
+        let mut records = Vec::<SampleRow>::new();
         // Parse errors are reported when the rows are read.
         while records.len() <= SAMPLE_ROWS
             && let Ok(Some(row)) = table.next_row()
@@ -154,7 +154,7 @@ impl Sample<'_> {
             let fields = table.fields();
             let begins_quoted = fields.begins_quoted();
             let is_spaced = table.is_spaced();
-            records.push(Record {
+            records.push(SampleRow {
                 line: self.line + row.line - 1,
                 fields: fields.iter().map(str::to_owned).collect(),
                 begins_quoted,
@@ -251,11 +251,11 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
 
 /// How many columns right of the last name have values. The header of a CSV file must have empty
 /// fields for them, because a row that is longer than its header may have an unquoted separator.
-fn unnamed_columns(records: &[Record], shape: &ParseOptions) -> usize {
+fn unnamed_columns(records: &[SampleRow], shape: &ParseOptions) -> usize {
     let Some((header, rows)) = records.split_first() else {
         return 0;
     };
-    let widest = rows.iter().map(Record::width).max().unwrap_or(0);
+    let widest = rows.iter().map(SampleRow::width).max().unwrap_or(0);
     let is_aligned = shape.sheet.is_some()
         || rows
             .iter()
@@ -348,18 +348,19 @@ enum HeaderPosition {
 /// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin
 /// with `#`, and `first` is the row below them.
 fn locate_header(
-    marked: &[Record],
-    first: &Record,
-    rows: &[Record],
+    marked: &[SampleRow],
+    first: &SampleRow,
+    rows: &[SampleRow],
     key: Option<&str>,
 ) -> Option<HeaderPosition> {
     let Some((last, earlier)) = marked.split_last() else {
         return Some(HeaderPosition::Below);
     };
-    let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
-    let is_as_wide = |line: &Record| first.fits(line.width());
-    let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
-    let is_sentence = |line: &Record| begins_as_text(line) && line.is_prose() && !first.is_prose();
+    let has_key = |row: &SampleRow| row.fields.iter().any(|field| Some(field.trim()) == key);
+    let is_as_wide = |line: &SampleRow| first.fits(line.width());
+    let begins_as_text = |line: &SampleRow| line.field(0).starts_with("# ");
+    let is_sentence =
+        |line: &SampleRow| begins_as_text(line) && line.is_prose() && !first.is_prose();
 
     if has_key(first) && !marked.iter().any(has_key) {
         return Some(HeaderPosition::Below);
@@ -395,7 +396,7 @@ fn locate_header(
 }
 
 /// Whether the first row can be the header of at least half of the rows.
-fn first_row_fits(records: &[Record]) -> bool {
+fn first_row_fits(records: &[SampleRow]) -> bool {
     let Some((header, rows)) = records.split_first() else {
         return false;
     };
@@ -547,13 +548,17 @@ fn find_header_below_titles(
 fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
     line.records(separator).first().map_or_else(
         || usize::from(line.text.contains(&b'"')),
-        Record::filled_count,
+        SampleRow::filled_count,
     )
 }
 
 /// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly,
 /// and `None` if not. `above` has the number of non-empty fields of each line above it.
-fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool) -> Option<bool> {
+fn header_certainty(
+    above: &[usize],
+    records: &[SampleRow],
+    is_single_column: bool,
+) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
     // A footer below an empty line may be longer than a short table.
@@ -606,7 +611,7 @@ fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool)
 
 /// Whether the extra field of each row is certainly a row name in front, and not the result of an
 /// unquoted separator.
-fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
+fn has_row_names(names: &SampleRow, rows: &[SampleRow], separator: u8) -> bool {
     let numbers: Option<Vec<u64>> = rows.iter().map(|row| row.field(0).parse().ok()).collect();
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
     let is_distinct = rows
@@ -643,6 +648,6 @@ fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
             && is_rising
             && !may_be_decimal
             && !is_counter
-            && !rows.iter().any(Record::is_prose)
+            && !rows.iter().any(SampleRow::is_prose)
     }
 }

@@ -88,7 +88,7 @@ pub struct ParseOptions {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct ImportEntry {
     pub key: Key,
     /// The key's values: several if an export had siblings, and none if all have expired.
     pub values: Vec<Action>,
@@ -98,10 +98,10 @@ pub struct Entry {
 pub type Rejection = (u64, String);
 
 #[derive(Debug)]
-pub struct Row {
+pub struct ImportRow {
     /// The row's first line, from 1 and counting the header.
     pub line: u64,
-    pub entry: Result<Entry, Rejection>,
+    pub entry: Result<ImportEntry, Rejection>,
 }
 
 /// Reads a file row by row.
@@ -207,7 +207,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// The next row that is not empty. An error means that the rest of the file is unreadable.
-    pub fn next_row(&mut self) -> io::Result<Option<Row>> {
+    pub fn next_row(&mut self) -> io::Result<Option<ImportRow>> {
         let read = match &mut self.source {
             Source::Table { table, header } => table.next_row(&header.columns)?,
             Source::Keyed { values, .. } | Source::Exported { values, .. } => {
@@ -255,7 +255,7 @@ impl<R: Read> Rows<R> {
                 })
             }
         };
-        Ok(Some(Row {
+        Ok(Some(ImportRow {
             line: line + self.skipped,
             entry: entry.and_then(check_value_sizes),
         }))
@@ -303,7 +303,7 @@ pub(super) fn open_text<R: Read>(
     Ok((text, skipped))
 }
 
-fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
+fn check_value_sizes(entry: ImportEntry) -> Result<ImportEntry, Rejection> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
         Action::Delete | Action::Patch(_) => 0,
@@ -547,7 +547,7 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
 }
 
 /// A row as one JSON object of strings in header order.
-fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Rejection> {
+fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<ImportEntry, Rejection> {
     let columns = &header.columns;
     let margin = header.margin;
     let width = margin + columns.len();
@@ -623,7 +623,7 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
         &header.key.iter().map(part).collect::<Vec<_>>(),
     ))
     .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
-    Ok(Entry {
+    Ok(ImportEntry {
         key,
         values: vec![json_put_action(body)],
     })
@@ -662,9 +662,9 @@ pub fn json_put_action(body: Vec<u8>) -> Action {
 
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for
 /// byte.
-fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
+fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<ImportEntry, Rejection> {
     let key = key_of(&parse_fields(text)?, key, number).map_err(|error| (1, error.to_string()))?;
-    Ok(Entry {
+    Ok(ImportEntry {
         key,
         values: vec![json_put_action(text.to_vec())],
     })

@@ -7,14 +7,14 @@ use ringfort_base::codec::Blob;
 use ringfort_proto::kv::map;
 use tokio::sync::mpsc;
 
-use crate::import::rows::Entry;
+use crate::import::rows::ImportEntry;
 use crate::import::{ImportProgress, ImportReport, RowError};
 use ringfort_base::limits::{
     IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX,
 };
 use ringfort_base::time;
 use ringfort_kv::Keys;
-use ringfort_kv::row_write::{Effect, ExistingRow, RowWrite};
+use ringfort_kv::row_write::{ExistingRow, RowEffect, RowWrite};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Kind, NO_TTL};
 use ringfort_proto::kv::key::Key;
@@ -57,14 +57,14 @@ enum RowRefusal {
     Record(#[from] Refusal),
 }
 
-pub struct Progress {
+pub struct ProgressReporter {
     to: mpsc::Sender<ImportProgress>,
     done: u64,
     rows: u64,
     reported_at: Instant,
 }
 
-impl Progress {
+impl ProgressReporter {
     pub fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
         Self {
             to,
@@ -106,7 +106,7 @@ pub struct ImportWriter {
     /// The total weight of `in_flight`.
     weight: usize,
     report: ImportReport,
-    progress: Progress,
+    progress: ProgressReporter,
     lease: Option<LeaseWatch>,
 }
 
@@ -116,7 +116,7 @@ impl ImportWriter {
         bucket: Bucket,
         existing: ExistingRow,
         report: ImportReport,
-        progress: Progress,
+        progress: ProgressReporter,
     ) -> Self {
         Self {
             kv,
@@ -189,7 +189,7 @@ impl ImportWriter {
     pub fn import_entry(
         &mut self,
         line: u64,
-        entry: Entry,
+        entry: ImportEntry,
         text: RowText<'_>,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
@@ -205,7 +205,7 @@ impl ImportWriter {
         &mut self,
         line: u64,
         bucket: &str,
-        entry: Entry,
+        entry: ImportEntry,
     ) -> Result<(), NodeError> {
         self.begin_row()?;
         let key = entry.key.clone();
@@ -229,7 +229,11 @@ impl ImportWriter {
         }
     }
 
-    fn store_values(&mut self, line: u64, Entry { key, values }: Entry) -> Result<(), NodeError> {
+    fn store_values(
+        &mut self,
+        line: u64,
+        ImportEntry { key, values }: ImportEntry,
+    ) -> Result<(), NodeError> {
         let mut values = values.into_iter();
         let Some(first) = values.next() else {
             self.report.expired += 1;
@@ -269,7 +273,10 @@ impl ImportWriter {
     /// Normalizes a row to what its bucket would return, so that a second import finds it
     /// unchanged. Also returns the write limit that it exceeds, if any. Fails if the bucket cannot
     /// hold it at all.
-    fn normalize(&self, mut entry: Entry) -> Result<(Entry, Option<RowRefusal>), RowRefusal> {
+    fn normalize(
+        &self,
+        mut entry: ImportEntry,
+    ) -> Result<(ImportEntry, Option<RowRefusal>), RowRefusal> {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
         if count > 1 && kind != Kind::Siblings {
@@ -402,15 +409,15 @@ impl ImportWriter {
     fn record_outcome(
         &mut self,
         line: u64,
-        stored: Result<Effect, NodeError>,
+        stored: Result<RowEffect, NodeError>,
     ) -> Result<(), NodeError> {
         match stored {
-            Ok(Effect::Added) => self.report.stored += 1,
-            Ok(Effect::Changed) => {
+            Ok(RowEffect::Added) => self.report.stored += 1,
+            Ok(RowEffect::Changed) => {
                 self.report.stored += 1;
                 self.report.changed += 1;
             }
-            Ok(Effect::Unchanged) => self.report.unchanged += 1,
+            Ok(RowEffect::Unchanged) => self.report.unchanged += 1,
             Err(corrupt @ NodeError::Corrupt { .. }) => {
                 self.reject(line, corrupt.to_string(), String::new())?
             }

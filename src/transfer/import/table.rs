@@ -68,7 +68,7 @@ impl Fields {
 
 /// Where in a field the reader is.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ReaderState {
     Begin,
     Plain,
     Quoted,
@@ -162,7 +162,7 @@ impl<R: BufRead> CsvReader<R> {
 
     fn read_row(&mut self) -> io::Result<Option<RowInfo>> {
         self.fields.clear();
-        let mut state = State::Begin;
+        let mut state = ReaderState::Begin;
         let mut is_too_long = false;
         let mut quoted_at = self.line;
         let mut first_line = None;
@@ -170,7 +170,7 @@ impl<R: BufRead> CsvReader<R> {
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
-                if state == State::Quoted {
+                if state == ReaderState::Quoted {
                     return Err(content_error(format!(
                         "line {quoted_at}: a quote is opened and never closed"
                     )));
@@ -192,22 +192,22 @@ impl<R: BufRead> CsvReader<R> {
                 }
                 first_line.get_or_insert(self.line);
                 match (state, *byte) {
-                    (State::Quoted, b'"') => state = State::Closed,
-                    (State::Quoted, byte) => {
+                    (ReaderState::Quoted, b'"') => state = ReaderState::Closed,
+                    (ReaderState::Quoted, byte) => {
                         self.line += u64::from(byte == b'\n' && !self.is_sheet);
                         self.fields.text.push(byte);
                     }
-                    (State::Begin, b' ') if self.is_spaced => {}
-                    (State::Begin, b'"') => {
-                        (state, quoted_at) = (State::Quoted, self.line);
+                    (ReaderState::Begin, b' ') if self.is_spaced => {}
+                    (ReaderState::Begin, b'"') => {
+                        (state, quoted_at) = (ReaderState::Quoted, self.line);
                         self.fields.begins_quoted |= self.fields.ends.is_empty();
                     }
-                    (State::Closed, b'"') => {
-                        state = State::Quoted;
+                    (ReaderState::Closed, b'"') => {
+                        state = ReaderState::Quoted;
                         self.fields.text.push(b'"');
                     }
                     (_, byte) if byte == self.separator => {
-                        state = State::Begin;
+                        state = ReaderState::Begin;
                         self.fields.end_field();
                     }
                     (_, b'\n' | b'\r') => {
@@ -216,12 +216,12 @@ impl<R: BufRead> CsvReader<R> {
                         is_row_complete = true;
                         break;
                     }
-                    (State::Closed, _) => {
+                    (ReaderState::Closed, _) => {
                         let what = "text follows the closing quote of a field; a quote within a field is written twice";
                         return Err(content_error(format!("line {}: {what}", self.line)));
                     }
-                    (State::Begin | State::Plain, byte) => {
-                        state = State::Plain;
+                    (ReaderState::Begin | ReaderState::Plain, byte) => {
+                        state = ReaderState::Plain;
                         self.fields.text.push(byte);
                     }
                 }

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use super::rows::{Entry, Format, ParseOptions, Rows};
+use super::rows::{Format, ImportEntry, ParseOptions, Rows};
 use super::text::Encoding;
 use ringfort_proto::kv::object::Action;
 
@@ -34,7 +34,7 @@ impl Read for Slow<'_> {
     }
 }
 
-fn text_of(entry: &Entry) -> String {
+fn text_of(entry: &ImportEntry) -> String {
     let values = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => String::from_utf8(body.0.to_vec()).unwrap(),
         Action::Delete | Action::Patch(_) => "deleted".to_owned(),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::proto::kv::partition::partition_of;
-use ringfort::store::index::{Change, Index, directory};
+use ringfort::store::index::{Index, IndexChange, directory};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -132,7 +132,7 @@ fn lose(cluster: &Cluster, node: usize, partitions: &[PartitionId]) -> usize {
     }
     let changes: Vec<_> = keys
         .iter()
-        .map(|key| Change { key, object: None })
+        .map(|key| IndexChange { key, object: None })
         .collect();
     index.apply(&changes).unwrap();
     index

@@ -5,7 +5,7 @@ use std::path::Path;
 use ringfort::base::id::NodeId;
 use ringfort::base::time::{self, WallTime};
 use ringfort::diagnostics::logs;
-use ringfort::observe::logline::Record;
+use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::search::Level;
 use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{Bounds, Writer};
@@ -21,8 +21,8 @@ fn start_ms() -> u64 {
     (WallTime::now().as_millis() / HOUR_MS - 3) * HOUR_MS
 }
 
-fn line(at_ms: u64, level: Level, message: &str, (name, value): (&str, &str)) -> Record {
-    Record {
+fn line(at_ms: u64, level: Level, message: &str, (name, value): (&str, &str)) -> LogRecord {
+    LogRecord {
         stamp: Stamp::of_ms(at_ms),
         node: NodeId(1),
         n: at_ms,
@@ -34,7 +34,7 @@ fn line(at_ms: u64, level: Level, message: &str, (name, value): (&str, &str)) ->
     }
 }
 
-async fn start_with_log(dir: &Path, lines: impl IntoIterator<Item = Record>) -> (Node, Browser) {
+async fn start_with_log(dir: &Path, lines: impl IntoIterator<Item = LogRecord>) -> (Node, Browser) {
     let data = dir.join("data");
     assert!(Node::start(&data).await.stop().success());
 

@@ -10,7 +10,7 @@ use ringfort::base::id::NodeId;
 use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::{Client, Target};
 use ringfort::diagnostics::logs::{self, Logs};
-use ringfort::observe::logline::Record;
+use ringfort::observe::logline::LogRecord;
 use ringfort::observe::logline::filter::Filter;
 use ringfort::proto::diagnostics::search::{Level, LineSearch};
 use ringfort::proto::diagnostics::stamp::Stamp;
@@ -362,7 +362,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     let data = dir.path().join("data");
     assert!(Node::start(&data).await.stop().success());
     // A line of another release, or of a peer that wants to do harm.
-    let record = Record {
+    let record = LogRecord {
         stamp: Stamp::of_ms(WallTime::now().as_millis()),
         node: NodeId(1),
         n: 1,
@@ -431,7 +431,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     assert!(
         file.text()
             .lines()
-            .all(|line| Record::parse(line.as_bytes()).is_some()),
+            .all(|line| LogRecord::parse(line.as_bytes()).is_some()),
         "{file:?}"
     );
 }

@@ -10,7 +10,7 @@ use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::proto::kv::key::{IndexKey, Key};
 use ringfort::store::identity;
 use ringfort::store::index::fjall::FjallIndex;
-use ringfort::store::index::{Change, Index};
+use ringfort::store::index::{Index, IndexChange};
 use ringfort::store::partition::StoreError;
 use ringfort::store::partition::open::{self, Owner};
 use serde_json::{Value, json};
@@ -669,7 +669,7 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
         let middle = object.len() / 2;
         object[middle] ^= 4;
         index
-            .apply(&[Change {
+            .apply(&[IndexChange {
                 key: index_key.as_bytes(),
                 object: Some(&object),
             }])

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ringfort::base::time;
 use ringfort::store::index::fjall::FjallIndex;
-use ringfort::store::index::{Change, Index};
+use ringfort::store::index::{Index, IndexChange};
 use serde_json::json;
 
 use crate::support::cluster::{self, Cluster};
@@ -119,7 +119,7 @@ mod root {
         let mut index = FjallIndex::create(&db).unwrap();
         let set = |index: &FjallIndex, n: u64, object: Option<&[u8]>| {
             index
-                .apply(&[Change {
+                .apply(&[IndexChange {
                     key: &n.to_be_bytes(),
                     object,
                 }])

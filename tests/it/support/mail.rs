@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::time::WallTime;
 use ringfort::diagnostics::logs::read_mark;
-use ringfort::observe::logline::Record;
+use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::search::Level;
 use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{Bounds, Writer};
@@ -99,14 +99,14 @@ impl Site {
             total_bytes: 192 << 20,
         };
         let mut book = Writer::open(&self.path("data/blackbox/log"), bounds, read_mark).unwrap();
-        let last = Record::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
-        let mut record = Record {
+        let last = LogRecord::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
+        let mut record = LogRecord {
             level: Level::Info,
             stamp: Stamp::of_ms(WallTime::now().as_millis() + 1),
             ..last
         };
         for message in messages {
-            record = Record {
+            record = LogRecord {
                 stamp: record.stamp.next(0),
                 n: record.n + 1,
                 message,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use ringfort::base::time::WallTime;
 use ringfort::diagnostics::logs::read_mark;
-use ringfort::observe::logline::Record;
+use ringfort::observe::logline::LogRecord;
 use ringfort::proto::diagnostics::stamp::Stamp;
 use ringfort::store::log_file::{Bounds, Writer};
 use serde_json::Value;
@@ -42,14 +42,14 @@ pub fn append(data: &Path, book: &str, off_ms: i64, message: &str, count: usize)
         total_bytes: 192 << 20,
     };
     let mut book = Writer::open(&data.join("blackbox").join(book), bounds, read_mark).unwrap();
-    let last = Record::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
-    let mut record = Record {
+    let last = LogRecord::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
+    let mut record = LogRecord {
         stamp: Stamp::of_ms(clock_ms(off_ms) + 1),
         message: message.to_owned(),
         ..last
     };
     for _ in 0..count {
-        record = Record {
+        record = LogRecord {
             stamp: record.stamp.next(0),
             n: record.n + 1,
             ..record

@@ -24,7 +24,7 @@ use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::map::KeyedAdds;
-use ringfort_proto::kv::object::apply::Outcome;
+use ringfort_proto::kv::object::apply::ApplyOutcome;
 use ringfort_proto::kv::object::{
     Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply,
 };
@@ -267,7 +267,7 @@ impl Node {
             self.strand_the_copy(io, wanted.keyed);
         }
         let (object, dot, stamp, fresh) = match apply::apply(old.as_deref(), &update, mint) {
-            Outcome::Applied { object, stamp, .. } => {
+            ApplyOutcome::Applied { object, stamp, .. } => {
                 if let (Basis::Current, Some(old)) = (&update.basis, &old) {
                     io.reference.replaces(usize::from(key), &old.context);
                 }
@@ -292,14 +292,14 @@ impl Node {
                 }
                 (Arc::new(object), dot, stamp, true)
             }
-            Outcome::Duplicate { .. } => {
+            ApplyOutcome::Duplicate { .. } => {
                 let Some(old) = old else { return };
                 let Some(seen) = old.ops.iter().find(|seen| seen.id == wanted.op).cloned() else {
                     return;
                 };
                 (old, seen.dot, seen.stamp, false)
             }
-            Outcome::Refused(refusal) => {
+            ApplyOutcome::Refused(refusal) => {
                 return self.reply(io, &reply, Ended::Failed(refusal.to_string()));
             }
         };
@@ -638,7 +638,7 @@ impl Node {
         }
     }
 
-    fn do_write(&mut self, io: &mut Io, id: u64, key: KeyId, effect: write::Effect) {
+    fn do_write(&mut self, io: &mut Io, id: u64, key: KeyId, effect: write::WriteEffect) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
@@ -652,28 +652,30 @@ impl Node {
             return;
         };
         match effect {
-            write::Effect::Send { to, object, round } => {
+            write::WriteEffect::Send { to, object, round } => {
                 let ask = with_entry(entry.clone(), Ask::Merge(key, object, round));
                 self.ask_at(io, to, id, (epoch, floor), ask);
             }
-            write::Effect::Hint { to } => self.hints.extend(
+            write::WriteEffect::Hint { to } => self.hints.extend(
                 entry
                     .iter()
                     .map(|(entry, _)| (to, *entry))
                     .chain([(to, key)]),
             ),
-            write::Effect::Remint { above } => self.remint(io, id, key, above),
+            write::WriteEffect::Remint { above } => self.remint(io, id, key, above),
             // When this node's view has come as far as the owner's, all writes of older epochs
             // begin again.
-            write::Effect::Refresh if self.view >= job.ahead => self.refresh_write(io, id, key),
-            write::Effect::Refresh => {}
-            write::Effect::Answer(write::Answer::Ok { acked_by }) => {
+            write::WriteEffect::Refresh if self.view >= job.ahead => {
+                self.refresh_write(io, id, key)
+            }
+            write::WriteEffect::Refresh => {}
+            write::WriteEffect::Answer(write::Answer::Ok { acked_by }) => {
                 io.trace(|| format!("n{} acks k{key}: {acked_by:?}", self.id));
                 io.changes.acked.push((key, wanted.op, *dot));
                 let context = self.context_for_writer(id);
                 self.reply(io, &reply, Ended::Ok(context));
             }
-            write::Effect::Answer(write::Answer::Unknown { acked_by }) => {
+            write::WriteEffect::Answer(write::Answer::Unknown { acked_by }) => {
                 let why = format!("only {acked_by:?} hold it");
                 self.reply(io, &reply, Ended::Unknown(why));
             }
@@ -911,7 +913,7 @@ impl Node {
         }
     }
 
-    fn do_read(&mut self, io: &mut Io, id: u64, key: KeyId, effect: read::Effect) {
+    fn do_read(&mut self, io: &mut Io, id: u64, key: KeyId, effect: read::ReadEffect) {
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
@@ -919,19 +921,21 @@ impl Node {
         let floor = job.floor;
         let reply = job.reply.clone();
         match effect {
-            read::Effect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
-            read::Effect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
-            read::Effect::WriteBack { to, object, round } => {
+            read::ReadEffect::AskObject { to } => self.ask(io, to, id, epoch, Ask::Object(key)),
+            read::ReadEffect::AskDigest { to } => self.ask(io, to, id, epoch, Ask::Digest(key)),
+            read::ReadEffect::WriteBack { to, object, round } => {
                 self.ask_at(io, to, id, (epoch, floor), Ask::Merge(key, object, round));
             }
-            read::Effect::Refresh if self.view >= job.ahead => self.read_again(io, id),
-            read::Effect::Refresh => job.begins_again = true,
-            read::Effect::Answer(read::Answer::Found(found)) => self.found(io, &reply, Ok(found)),
-            read::Effect::Answer(answer) => self.found(io, &reply, Err(format!("{answer:?}"))),
+            read::ReadEffect::Refresh if self.view >= job.ahead => self.read_again(io, id),
+            read::ReadEffect::Refresh => job.begins_again = true,
+            read::ReadEffect::Answer(read::Answer::Found(found)) => {
+                self.found(io, &reply, Ok(found))
+            }
+            read::ReadEffect::Answer(answer) => self.found(io, &reply, Err(format!("{answer:?}"))),
         }
     }
 
-    fn do_forward(&mut self, io: &mut Io, id: u64, effect: forward::Effect) {
+    fn do_forward(&mut self, io: &mut Io, id: u64, effect: forward::ForwardEffect) {
         let Some(job) = self.jobs.get(&id) else {
             return;
         };
@@ -943,12 +947,12 @@ impl Node {
         };
         let left = deadline.saturating_sub(io.queue.now());
         match effect {
-            forward::Effect::Ask(to) => {
+            forward::ForwardEffect::Ask(to) => {
                 let epoch = job.epoch;
                 let wanted = wanted.clone();
                 self.ask(io, to, id, epoch, Ask::Forward(wanted, left));
             }
-            forward::Effect::GiveUp { perhaps_done } => {
+            forward::ForwardEffect::GiveUp { perhaps_done } => {
                 let Some(job) = self.jobs.remove(&id) else {
                     return;
                 };

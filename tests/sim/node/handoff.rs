@@ -13,7 +13,7 @@ use crate::node::job::Work;
 use crate::node::{Job, Node, Then};
 use crate::wire::{Ask, Tell};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_proto::cluster::handoff::{Effect, LocalCopy, Pull};
+use ringfort_proto::cluster::handoff::{LocalCopy, Pull, PullEffect};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::cell::Cell;
@@ -95,22 +95,22 @@ impl Node {
         {
             let epoch = pulling.sources.epoch;
             let (from, question, ask) = match effect {
-                Effect::RequestObjects {
+                PullEffect::RequestObjects {
                     from,
                     request_id: question,
                     after,
                 } => (from, question, Ask::PageOfObjects(partition, after)),
-                Effect::RequestDigests {
+                PullEffect::RequestDigests {
                     from,
                     request_id: question,
                     after,
                 } => (from, question, Ask::PageOfDigests(partition, after)),
-                Effect::RequestDiffering {
+                PullEffect::RequestDiffering {
                     from,
                     request_id: question,
                     keys,
                 } => (from, question, Ask::These(partition, keys)),
-                Effect::Merged { .. } => {
+                PullEffect::Merged { .. } => {
                     if !self.see_whether_enough(io, partition)
                         && let Some(pulling) = self.pulls.get_mut(&partition)
                     {

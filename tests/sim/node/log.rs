@@ -17,11 +17,11 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, OpId, PartitionId};
 use ringfort_proto::change_log::delivery::{Answer, Delivery};
 use ringfort_proto::change_log::entry::{Addressees, EntryId, Segment};
-use ringfort_proto::change_log::progress::{Ledger, Progress};
+use ringfort_proto::change_log::progress::{DeliveryProgress, Ledger};
 use ringfort_proto::change_log::tally::Tally;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Dot};
-use ringfort_proto::kv::object::apply::{self, Outcome};
+use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
 use ringfort_proto::kv::quorum::write::{self, Write};
 use ringfort_proto::kv::strong::outbox::Trim;
@@ -45,7 +45,7 @@ pub struct Sender {
 /// Why the log writes an object of its own.
 #[derive(Debug, Clone)]
 pub enum Purpose {
-    Save(Segment, Progress),
+    Save(Segment, DeliveryProgress),
     Copy(SinkId, KeyId),
     Trim(KeyId, Trim),
 }
@@ -78,7 +78,7 @@ impl Node {
             &update,
             mint,
         ) {
-            Outcome::Applied { object, .. } => Arc::new(object),
+            ApplyOutcome::Applied { object, .. } => Arc::new(object),
             other => unreachable!("{other:?}"),
         }
     }
@@ -137,7 +137,7 @@ impl Node {
         Some((index_key, object))
     }
 
-    fn stored_progress(&self, io: &Io, segment: Segment) -> Progress {
+    fn stored_progress(&self, io: &Io, segment: Segment) -> DeliveryProgress {
         progress_in(
             self.disk.durable.objects[usize::from(io.changes.progress[&segment])].as_deref(),
         )
@@ -164,7 +164,7 @@ impl Node {
         let mut mine = Vec::new();
         for key in held {
             let id = io.changes.entries[&key].id;
-            let progress: &Progress = stored
+            let progress: &DeliveryProgress = stored
                 .entry(id.segment)
                 .or_insert_with(|| self.stored_progress(io, id.segment));
             if progress.done().contains(id.number) {
@@ -315,20 +315,21 @@ impl Node {
         (job, epoch): (u64, u64),
         index_key: KeyId,
         purpose: Purpose,
-        effect: write::Effect,
+        effect: write::WriteEffect,
     ) {
         match (effect, purpose) {
-            (write::Effect::Send { to, object, round }, _) => {
+            (write::WriteEffect::Send { to, object, round }, _) => {
                 self.ask(io, to, job, epoch, Ask::Merge(index_key, object, round))
             }
-            (write::Effect::Hint { to }, _) => drop(self.hints.insert((to, index_key))),
-            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Save(segment, progress)) => {
-                self.sender.ledger.saved(segment, &progress)
-            }
-            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Trim(key, trim)) => {
+            (write::WriteEffect::Hint { to }, _) => drop(self.hints.insert((to, index_key))),
+            (
+                write::WriteEffect::Answer(write::Answer::Ok { .. }),
+                Purpose::Save(segment, progress),
+            ) => self.sender.ledger.saved(segment, &progress),
+            (write::WriteEffect::Answer(write::Answer::Ok { .. }), Purpose::Trim(key, trim)) => {
                 self.strong_request(io, ReplyTo::Nobody, key, Operation::Trim(trim))
             }
-            (write::Effect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => io
+            (write::WriteEffect::Answer(write::Answer::Ok { .. }), Purpose::Copy(sink, key)) => io
                 .queue
                 .after(1000, Event::Change(Change::Copied(sink, key))),
             _ => {}

@@ -11,7 +11,7 @@ use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::kv::strong::outbox::Trim;
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 
 impl Node {
     /// What follows the end of a request that this node has begun.
@@ -20,11 +20,11 @@ impl Node {
         io: &mut Io,
         reply: &ReplyTo,
         key: KeyId,
-        outcome: &Outcome,
+        outcome: &OperationOutcome,
     ) {
         match (reply, outcome) {
             // A request whose client has left ends before this.
-            (ReplyTo::Client { .. }, Outcome::Written { dot, stamp })
+            (ReplyTo::Client { .. }, OperationOutcome::Written { dot, stamp })
                 if io.changes.leftover_ms > 0 =>
             {
                 io.changes.acked_versions.push((key, *stamp, *dot));
@@ -32,13 +32,13 @@ impl Node {
                     self.log_version(io, key, *dot);
                 }
             }
-            (ReplyTo::Nobody, Outcome::Outbox(versions)) => {
+            (ReplyTo::Nobody, OperationOutcome::Outbox(versions)) => {
                 io.changes.leftovers += versions.len() as u64;
                 versions
                     .iter()
                     .for_each(|version| self.log_version(io, key, version.dot));
             }
-            (ReplyTo::Copy { sink, .. }, Outcome::Found(value)) => {
+            (ReplyTo::Copy { sink, .. }, OperationOutcome::Found(value)) => {
                 let about = About::CopyOfVersion(value.as_ref().map(|it| (it.stamp, it.dot)));
                 self.log_alone(
                     io,

@@ -13,7 +13,7 @@ use crate::queue::Us;
 use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::exchange::ledger::Ledger;
-use ringfort_proto::cluster::exchange::{Compare, Effect, Pair, Root};
+use ringfort_proto::cluster::exchange::{Compare, ExchangeEffect, Pair, Root};
 use ringfort_proto::cluster::merkle::{Leaves, Scope, Tree};
 use ringfort_proto::cluster::{exchange, merkle};
 use ringfort_proto::kv::object::Object;
@@ -285,13 +285,13 @@ impl Node {
         io: &mut Io,
         other: NodeId,
         partition: PartitionId,
-        effect: Effect<KeyId>,
+        effect: ExchangeEffect<KeyId>,
     ) {
         let (question, asked, ask) = match effect {
-            Effect::RequestLeaves {
+            ExchangeEffect::RequestLeaves {
                 request_id: question,
             } => (question, Asked::Leaves, Ask::Leaves(partition)),
-            Effect::RequestDigests {
+            ExchangeEffect::RequestDigests {
                 request_id: question,
                 scope: Scope { leaves, .. },
                 after,
@@ -300,7 +300,7 @@ impl Node {
                 Asked::Digests(leaves, after),
                 Ask::PageOfLeaves(partition, leaves, after),
             ),
-            Effect::Recheck {
+            ExchangeEffect::Recheck {
                 request_id: question,
                 keys,
             } => (
@@ -308,11 +308,11 @@ impl Node {
                 Asked::Again(keys.clone()),
                 Ask::DigestsOf(partition, keys),
             ),
-            Effect::Fetch {
+            ExchangeEffect::Fetch {
                 request_id: question,
                 keys,
             } => (question, Asked::Objects, Ask::These(partition, keys)),
-            Effect::Send {
+            ExchangeEffect::Send {
                 request_id: question,
                 keys,
             } => {

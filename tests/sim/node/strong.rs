@@ -17,10 +17,12 @@ use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::paxos::Rules;
-use ringfort_proto::paxos::operation::{OpRetention, Operation, Outcome, ProposalContext, Request};
+use ringfort_proto::paxos::operation::{
+    OpRetention, Operation, OperationOutcome, ProposalContext, Request,
+};
 use ringfort_proto::paxos::promise::Promise;
-use ringfort_proto::paxos::proposer::{BATCH_MAX, Effect, End, Input, Start};
-use ringfort_proto::paxos::read::{FastRead, Verdict};
+use ringfort_proto::paxos::proposer::{BATCH_MAX, End, Input, ProposerEffect, Start};
+use ringfort_proto::paxos::read::{FastRead, ReadVerdict};
 
 /// How long a node hands the requests of a key over at once, after it has met a rival there.
 const CONTENDED_MS: u64 = 1000;
@@ -236,7 +238,7 @@ impl Node {
             let key = *key;
             let basis = (*epoch, *floor);
             match core.poll_effect() {
-                Some(Effect::Start) => {
+                Some(ProposerEffect::Start) => {
                     let start = self.start_of(io, id, key);
                     io.strong.lineage.begin(start.dot, start.around.sink);
                     if let Some(Work::Propose { core, .. }) =
@@ -250,12 +252,12 @@ impl Node {
                         }
                     }
                 }
-                Some(Effect::Prepare { to, ballot }) => {
+                Some(ProposerEffect::Prepare { to, ballot }) => {
                     to.into_iter().for_each(|owner| {
                         self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot))
                     });
                 }
-                Some(Effect::Accept { to, proposal, .. }) => {
+                Some(ProposerEffect::Accept { to, proposal, .. }) => {
                     let checked = io
                         .strong
                         .lineage
@@ -283,7 +285,7 @@ impl Node {
                         )
                     });
                 }
-                Some(Effect::HandOver {
+                Some(ProposerEffect::HandOver {
                     ticket,
                     request,
                     deadline_ms,
@@ -293,7 +295,7 @@ impl Node {
                         .insert(key, io.now_ms() + CONTENDED_MS);
                     self.hand_over(io, ticket, key, request, deadline_ms);
                 }
-                Some(Effect::Chosen(ballot)) => {
+                Some(ProposerEffect::Chosen(ballot)) => {
                     io.strong.lineage.choose(ballot.dot);
                     self.proposers.promises.insert(
                         key,
@@ -304,7 +306,7 @@ impl Node {
                         },
                     );
                 }
-                Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, key, end),
+                Some(ProposerEffect::End(ticket, end)) => self.end_request(io, &ticket, key, end),
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
                 None => {
                     self.proposers.jobs.remove(&key);
@@ -374,13 +376,13 @@ impl Node {
                 let verdict = match answer {
                     Some((from, _, Tell::Object(object))) => core.holds(from, object, now_ms),
                     Some((from, ..)) => core.fails(from, now_ms),
-                    None => (core.until_ms() <= now_ms).then_some(Verdict::Doubt),
+                    None => (core.until_ms() <= now_ms).then_some(ReadVerdict::Doubt),
                 };
                 let Some(verdict) = verdict else {
                     return self.set_timer(io, id);
                 };
                 self.jobs.remove(&id);
-                let Verdict::Chosen(object) = verdict else {
+                let ReadVerdict::Chosen(object) = verdict else {
                     return self.route(io, reply, key, Operation::Read.into(), deadline_ms);
                 };
                 io.strong.short_reads += 1;
@@ -391,7 +393,9 @@ impl Node {
                     io,
                     &reply,
                     key,
-                    End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)),
+                    End::Done(OperationOutcome::Found(
+                        Cell::of(object.as_deref()).state.value,
+                    )),
                 );
             }
             (

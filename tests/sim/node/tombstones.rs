@@ -15,7 +15,7 @@ use crate::wire::{Ask, Tell, Why};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::purge;
-use ringfort_proto::cluster::purge::{Effect, Purge};
+use ringfort_proto::cluster::purge::{Purge, PurgeEffect};
 use ringfort_proto::kv::object::{Memory, Object, Stamp};
 
 /// How long operations are remembered in a world whose tombstones go: longer than any request, and
@@ -172,7 +172,7 @@ impl Node {
             .and_then(Purge::poll_effect)
         {
             match effect {
-                Effect::RequestAgreement {
+                PurgeEffect::RequestAgreement {
                     to,
                     floor,
                     tombstones,
@@ -184,15 +184,15 @@ impl Node {
                         Ask::Tombstones(partition, floor, tombstones),
                     );
                 }
-                Effect::Raise { floor } => {
+                PurgeEffect::Raise { floor } => {
                     if !self.agree(io, partition, floor, None)
                         && let Some(core) = self.purges.running.get_mut(&partition)
                     {
                         core.refused();
                     }
                 }
-                Effect::Remove { tombstones } => drop(self.remove(io, &tombstones, None)),
-                Effect::RequestRemoval {
+                PurgeEffect::Remove { tombstones } => drop(self.remove(io, &tombstones, None)),
+                PurgeEffect::RequestRemoval {
                     to,
                     floor,
                     tombstones,

@@ -18,7 +18,7 @@ use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::audience::{Audience, Next};
 use ringfort_proto::watch::feed::{Cursor, Feed, POLL_WAIT_MS, Page};
-use ringfort_proto::watch::tracker::{Effect, Tracker};
+use ringfort_proto::watch::tracker::{Tracker, TrackerEffect};
 
 type Found = Option<Arc<Object>>;
 
@@ -205,8 +205,8 @@ impl Node {
         }
         while let Some(effect) = self.watch.buckets[bucket].tracker.poll_effect(io.now_ms()) {
             match effect {
-                Effect::Reset => self.watch.buckets[bucket].audience.reset(|()| ()),
-                Effect::Read { key, reporter } => {
+                TrackerEffect::Reset => self.watch.buckets[bucket].audience.reset(|()| ()),
+                TrackerEffect::Read { key, reporter } => {
                     let index_key = index_key_of(&key.0);
                     self.read(
                         io,

@@ -16,7 +16,7 @@ use ringfort_proto::kv::causal::{Actor, Context};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::map::patch::Patch;
-use ringfort_proto::kv::object::apply::{self, Outcome};
+use ringfort_proto::kv::object::apply::{self, ApplyOutcome};
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::kv::object::{
     Action, Basis, Condition, Memory, NewVersion, Object, Stamp, Update,
@@ -225,7 +225,8 @@ impl Site {
             above,
             memory: MEMORY,
         };
-        let Outcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version) else {
+        let ApplyOutcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version)
+        else {
             panic!("a write without a condition is refused")
         };
         coordinator.objects.insert(key, object.clone());

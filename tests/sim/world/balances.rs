@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::{Action, Condition};
-use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 use ringfort_proto::paxos::proposer::End;
 use serde_json::{Value, json};
 
@@ -103,7 +103,7 @@ impl World {
         let now = self.io.queue.now();
         request.is_doubtful |= end == End::Unknown;
         match end {
-            End::Done(Outcome::Found(found)) => {
+            End::Done(OperationOutcome::Found(found)) => {
                 let shown: Option<Value> =
                     found.and_then(|value| serde_json::from_slice(&value.live(0)?.1.0).ok());
                 self.io.check(self.balances.check(
@@ -112,7 +112,7 @@ impl World {
                 ));
                 self.last_reads[request.key] |= self.calm && now > ROUGH + LAST_READS;
             }
-            End::Done(Outcome::Written { .. }) => {
+            End::Done(OperationOutcome::Written { .. }) => {
                 self.balances
                     .payments
                     .entry(request.op)

@@ -12,12 +12,12 @@ use crate::queue::Us;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, Precondition, Row, UploadId, Version,
+    CHUNK_BYTES, Chunk, Edit, Extent, FileMetadata, Precondition, UploadId, Version,
 };
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::object::{Action, Condition, Object, Sibling};
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
 use ringfort_proto::paxos::proposer::End;
 
 const FILES: usize = 2;
@@ -63,7 +63,7 @@ enum Step {
     /// Reads the row after a chunk was missing.
     Missed(UploadId),
     /// Lists the chunks on one disk. Only the mutant has a row by then.
-    List(Option<Row>),
+    List(Option<FileMetadata>),
     /// Reads the row for the listed chunks. Only the mutant has no list by then.
     Judge(Option<Vec<Chunk>>),
 }
@@ -113,9 +113,9 @@ fn chunks_of(file: usize) -> impl Iterator<Item = Chunk> {
         .flat_map(|id| extent(UploadId(id as u128)).iter_chunks())
 }
 
-fn row_of(value: Option<&Sibling>) -> Row {
+fn row_of(value: Option<&Sibling>) -> FileMetadata {
     let decode = |(_, body): (_, &Blob)| {
-        Row::decode(&body.0).unwrap_or_else(|error| unreachable!("a row: {error}"))
+        FileMetadata::decode(&body.0).unwrap_or_else(|error| unreachable!("a row: {error}"))
     };
     value
         .and_then(|value| value.live(0))
@@ -259,7 +259,7 @@ impl World {
         self.ask(client);
     }
 
-    fn delete_orphans(&mut self, actor: &mut Actor, mut listed: Vec<Chunk>, row: &Row) {
+    fn delete_orphans(&mut self, actor: &mut Actor, mut listed: Vec<Chunk>, row: &FileMetadata) {
         listed.retain(|chunk| !row.refers_to(chunk.upload));
         self.files.counts.orphans += listed
             .iter()
@@ -304,10 +304,13 @@ impl World {
     pub(super) fn file_end(&mut self, client: usize, end: End) {
         let mut actor = self.files.actors.remove(&client).unwrap_or_default();
         match (actor.sent.take(), end) {
-            (Some((step, sent)), End::Done(Outcome::Found(value))) => {
+            (Some((step, sent)), End::Done(OperationOutcome::Found(value))) => {
                 self.row_read(&mut actor, step, sent, value)
             }
-            (Some((Step::Swap(edit, _, dropped), _)), End::Done(Outcome::Written { .. })) => {
+            (
+                Some((Step::Swap(edit, _, dropped), _)),
+                End::Done(OperationOutcome::Written { .. }),
+            ) => {
                 self.files.counts.commits += u64::from(matches!(edit, Edit::Commit(..)));
                 actor.steps.extend(
                     dropped
@@ -316,7 +319,10 @@ impl World {
                         .map(Step::Delete),
                 );
             }
-            (Some((Step::Swap(edit, ..), _)), End::Done(Outcome::Refused(..)) | End::Failed) => {
+            (
+                Some((Step::Swap(edit, ..), _)),
+                End::Done(OperationOutcome::Refused(..)) | End::Failed,
+            ) => {
                 actor.steps.push_front(Step::Edit(edit));
             }
             (Some((step, _)), _) => self.step_failed(&mut actor, step),

@@ -12,11 +12,11 @@ use crate::history;
 use crate::io::host_of;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
-use ringfort_proto::app::row::{Json, Put, Row, Value};
-use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use ringfort_proto::app::row::{Json, ObjectRow, Put, Value};
+use ringfort_proto::app::turn::{ObjectChange, Refusal, Trigger, Turn, TurnStep};
 use ringfort_proto::due::{self, Cursor};
 use ringfort_proto::kv::object::{Action, Condition, Object};
-use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
 use ringfort_proto::paxos::proposer::End;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::step::{LeasedJob, Reply};
@@ -60,7 +60,7 @@ struct Actor {
     trigger: Trigger,
     turn: Turn,
     /// `None` while a request is in flight.
-    next: Option<Step>,
+    next: Option<TurnStep>,
     /// Until it is answered. Each call returns the value that it found.
     call: Option<history::Step>,
     /// A write of an earlier try may have taken effect, and one of this try.
@@ -87,15 +87,15 @@ pub struct Objects {
     pub counts: ObjectCounts,
 }
 
-fn state_of(row: &Row) -> Option<State> {
+fn state_of(row: &ObjectRow) -> Option<State> {
     row.state
         .as_ref()
         .map(|it| serde_json::from_str(it.get()).unwrap_or_else(|error| unreachable!("{error}")))
 }
 
-fn row_of(cell: Option<&Object>) -> Row {
+fn row_of(cell: Option<&Object>) -> ObjectRow {
     let body = cell.and_then(|cell| cell.live(0).next()?.live(0));
-    body.map(|(_, body)| Row::decode(&body.0).unwrap_or_else(|| unreachable!("no row")))
+    body.map(|(_, body)| ObjectRow::decode(&body.0).unwrap_or_else(|| unreachable!("no row")))
         .unwrap_or_default()
 }
 
@@ -112,7 +112,7 @@ impl Actor {
             key,
             trigger,
             turn,
-            next: Some(Step::Read),
+            next: Some(TurnStep::Read),
             call,
             was_doubtful: false,
             is_doubtful: false,
@@ -161,18 +161,18 @@ impl World {
             let is_first = !std::mem::replace(&mut actor.has_started, true);
             match actor.next.take() {
                 // Any node's copy must be safe, however stale or uncommitted it is.
-                Some(Step::Read) if is_first && self.io.rng.chance(700_000) => {
+                Some(TurnStep::Read) if is_first && self.io.rng.chance(700_000) => {
                     let cell =
                         self.io.rng.pick(&self.nodes).disk.newest.objects[actor.key].as_deref();
                     let value = cell.and_then(|cell| cell.live(0).next());
                     let found = value.and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
                     actor.next = Some(actor.turn.start_from_local_row(found, now_ms));
                 }
-                None | Some(Step::End) => return self.give_up(client, actor),
-                Some(Step::Read | Step::Confirm) => {
+                None | Some(TurnStep::End) => return self.give_up(client, actor),
+                Some(TurnStep::Read | TurnStep::Confirm) => {
                     break self.send_strong(client, actor.key, Operation::Read);
                 }
-                Some(Step::Write(action, condition)) => {
+                Some(TurnStep::Write(action, condition)) => {
                     actor.is_doubtful = true;
                     break self.send_strong(
                         client,
@@ -184,15 +184,15 @@ impl World {
                         },
                     );
                 }
-                Some(Step::ReadArchive) => {
+                Some(TurnStep::ReadArchive) => {
                     let archive = self.objects.archives.get(&actor.key).cloned();
                     actor.next = Some(actor.turn.on_archive_read(archive, now_ms));
                 }
-                Some(Step::WriteArchive(action, condition)) => {
+                Some(TurnStep::WriteArchive(action, condition)) => {
                     let etag = self.write_archive(actor.key, action, &condition);
                     actor.next = etag.map(|etag| actor.turn.on_archive_written(etag, now_ms));
                 }
-                Some(Step::Deliver) => {
+                Some(TurnStep::Deliver) => {
                     let Some(outcome) = self.deliver(client, &mut actor) else {
                         break;
                     };
@@ -201,7 +201,7 @@ impl World {
                         .remove_delivered(&(0..std::mem::take(&mut actor.arrived)).collect());
                     actor.next = Some(actor.turn.on_delivered(outcome, now_ms));
                 }
-                Some(Step::Run { wake_at }) => {
+                Some(TurnStep::Run { wake_at }) => {
                     actor.next = Some(
                         actor
                             .turn
@@ -319,22 +319,22 @@ impl World {
         actor: &Actor,
         wake_at: Option<u64>,
         now_ms: u64,
-    ) -> Result<Change, String> {
+    ) -> Result<ObjectChange, String> {
         if self.goes_wrong(100_000) {
             return Err(String::new());
         }
         self.objects.counts.with_backlog += u64::from(!actor.turn.row().out.is_empty());
         let old = state_of(actor.turn.row());
         let result = serde_json::value::to_raw_value(&old.map(|it| it.0)).unwrap_or_default();
-        let mut change = Change {
+        let mut change = ObjectChange {
             wake_at,
             result,
             seed: Some(Tag(self.io.rng.below(u64::MAX))),
-            ..Change::default()
+            ..ObjectChange::default()
         };
         let value = match actor.call.map(|call| call.writes) {
             Some(None) => {
-                return Ok(Change {
+                return Ok(ObjectChange {
                     state: actor.turn.row().state.clone(),
                     ..change
                 });
@@ -366,7 +366,7 @@ impl World {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));
         }
         let new: Option<State> = value.map(|value| (value, put.unwrap_or(0), change.wake_at));
-        Ok(Change {
+        Ok(ObjectChange {
             state: new.and_then(|new| serde_json::value::to_raw_value(&new).ok()),
             ..change
         })
@@ -445,31 +445,34 @@ impl World {
             return self.worker_end(client, end);
         };
         let now_ms = self.object_time_ms();
-        let is_chosen = matches!(end, End::Done(Outcome::Found(_) | Outcome::Written { .. }));
+        let is_chosen = matches!(
+            end,
+            End::Done(OperationOutcome::Found(_) | OperationOutcome::Written { .. })
+        );
         actor.is_doubtful &= is_chosen || end == End::Unknown || actor.has_written;
-        actor.has_written |= matches!(end, End::Done(Outcome::Written { .. }));
+        actor.has_written |= matches!(end, End::Done(OperationOutcome::Written { .. }));
         actor.next = match end {
-            End::Done(Outcome::Found(value)) => {
+            End::Done(OperationOutcome::Found(value)) => {
                 let found = value
                     .as_ref()
                     .and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
                 Some(actor.turn.on_read(found, now_ms))
             }
-            End::Done(Outcome::Written { dot, .. }) => {
+            End::Done(OperationOutcome::Written { dot, .. }) => {
                 Some(actor.turn.on_written(etag(dot), now_ms))
             }
-            End::Done(Outcome::Refused(..)) => {
+            End::Done(OperationOutcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
                 Some(actor.turn.on_conflict())
             }
-            End::Done(Outcome::Stepped { reply, .. })
+            End::Done(OperationOutcome::Stepped { reply, .. })
                 if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) =>
             {
                 let put = number_of(&actor.turn.row().out[actor.arrived]);
                 self.objects.delivered.insert(put);
                 self.objects.jobs.note_acked(put);
                 actor.arrived += 1;
-                Some(Step::Deliver)
+                Some(TurnStep::Deliver)
             }
             End::Done(_) | End::Failed | End::Unknown => None,
         };

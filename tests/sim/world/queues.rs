@@ -14,12 +14,12 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::mutant::Mutant;
-use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 use ringfort_proto::paxos::proposer::End;
 use ringfort_proto::queue::id::Tag;
-use ringfort_proto::queue::row::{self, Body, Head, Row};
+use ringfort_proto::queue::row::{self, Body, Head, QueueRow};
 use ringfort_proto::queue::step::{
-    JobCommand, LeaseTerms, LeasedJob, NewJob, Reply, Report, Step, TargetJobs,
+    JobCommand, LeaseTerms, LeasedJob, NewJob, QueueStep, Reply, Report, TargetJobs,
 };
 use ringfort_proto::queue::window::{LOOKAHEAD_MS, OfferContext, Window};
 
@@ -53,7 +53,7 @@ impl QueueCounts {
 #[derive(Debug, Clone)]
 struct Request {
     key: usize,
-    step: Step,
+    step: QueueStep,
     began: Us,
 }
 
@@ -77,9 +77,9 @@ fn body_of(cell: Option<&Object>) -> Option<&[u8]> {
 }
 
 impl World {
-    fn row_at(&self, host: usize, key: usize) -> Row {
+    fn row_at(&self, host: usize, key: usize) -> QueueRow {
         let body = body_of(self.nodes[host].disk.durable.objects[key].as_deref());
-        body.map(|it| Row::decode(it).unwrap_or_else(|| unreachable!("no row")))
+        body.map(|it| QueueRow::decode(it).unwrap_or_else(|| unreachable!("no row")))
             .unwrap_or_default()
     }
 
@@ -109,7 +109,7 @@ impl World {
     fn send_to_queue(&mut self, client: usize, request: Request) {
         self.io.trace(|| format!("c{client}: {request:?}"));
         self.disturbed_at = self.disturbed_at.max(self.io.queue.now().min(6 * ROUGH));
-        if Mutant::TakeFromTheOwnCopy.is_on() && matches!(request.step, Step::Take { .. }) {
+        if Mutant::TakeFromTheOwnCopy.is_on() && matches!(request.step, QueueStep::Take { .. }) {
             let host = self.io.rng.below(self.nodes.len() as u64) as usize;
             if let Reply::Taken(taken) = self.row_at(host, request.key).apply(&request.step, Tag(0))
             {
@@ -124,7 +124,7 @@ impl World {
         self.queues.open.insert(client, request);
     }
 
-    fn next_report(&mut self) -> Option<(usize, Step)> {
+    fn next_report(&mut self) -> Option<(usize, QueueStep)> {
         let now = self.io.queue.now();
         let place = self.queues.held.iter().position(|(at, ..)| *at <= now)?;
         let (_, key, taken) = self.queues.held.remove(place);
@@ -159,7 +159,7 @@ impl World {
             };
             return Some((
                 key,
-                Step::ReportAndTake {
+                QueueStep::ReportAndTake {
                     job,
                     take,
                     report,
@@ -167,20 +167,20 @@ impl World {
                 },
             ));
         }
-        Some((key, Step::Report { job, take, report }))
+        Some((key, QueueStep::Report { job, take, report }))
     }
 
-    fn next_step(&mut self) -> Option<(usize, Step)> {
+    fn next_step(&mut self) -> Option<(usize, QueueStep)> {
         let rng = &mut self.io.rng;
         let key = rng.below(GROUPS as u64) as usize;
-        let take = Step::Take {
+        let take = QueueStep::Take {
             lease_ms: rng.within(300, 1200),
         };
         let is_mortal = key >= MORTAL;
         self.next_op += 1;
         let step = match rng.below(40) {
             _ if self.calm => return self.find_ready(take),
-            0..10 => Step::Put(NewJob {
+            0..10 => QueueStep::Put(NewJob {
                 content_type: String::new(),
                 body: Body::Text(self.next_op.to_string()),
                 since_ms: None,
@@ -198,7 +198,7 @@ impl World {
                 // it.
                 name: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
-            10 => Step::Order(
+            10 => QueueStep::Order(
                 *rng.pick(&[JobCommand::Retry, JobCommand::Drop]),
                 TargetJobs::All,
             ),
@@ -209,7 +209,7 @@ impl World {
     }
 
     /// One node searches its own disk. After the faults, workers find jobs in no other way.
-    fn find_ready(&mut self, take: Step) -> Option<(usize, Step)> {
+    fn find_ready(&mut self, take: QueueStep) -> Option<(usize, QueueStep)> {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let now_ms = self.nodes[host].wall_ms(&self.io);
         let mut moment = OfferContext {
@@ -226,7 +226,7 @@ impl World {
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref())
                 .and_then(Head::decode);
             if place == 0 && head.is_some_and(|head| row::is_in_the_future(head.at, now_ms)) {
-                return Some((key, Step::Advance));
+                return Some((key, QueueStep::Advance));
             }
             if place == 0 {
                 moment.leads.insert(self.io.partition_of[key]);
@@ -254,8 +254,8 @@ impl World {
         let now = self.io.queue.now();
         self.io
             .trace(|| format!("c{client} hears of k{}: {end:?}", request.key));
-        let End::Done(Outcome::Stepped { reply, .. }) = end else {
-            let repeats = matches!(request.step, Step::Put(NewJob { name: Some(_), .. }));
+        let End::Done(OperationOutcome::Stepped { reply, .. }) = end else {
+            let repeats = matches!(request.step, QueueStep::Put(NewJob { name: Some(_), .. }));
             return if repeats {
                 self.send_to_queue(client, request)
             } else {
@@ -264,7 +264,7 @@ impl World {
         };
         let queues = &mut self.queues;
         queues.counts.duplicates += u64::from(matches!(*reply, Reply::Duplicate(_)));
-        if let Step::ReportAndTake {
+        if let QueueStep::ReportAndTake {
             job,
             report: Report::Done,
             ..
@@ -280,7 +280,7 @@ impl World {
             }
             (
                 Reply::Noted | Reply::Nothing,
-                Step::Report {
+                QueueStep::Report {
                     job,
                     report: Report::Done,
                     ..

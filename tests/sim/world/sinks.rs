@@ -10,7 +10,7 @@ use crate::log::{About, Entry, SINKS, progress_in};
 use crate::net::Host;
 use crate::node::Node;
 use crate::world::{ROUGH, World};
-use ringfort_proto::change_log::progress::Outcome;
+use ringfort_proto::change_log::progress::DeliveryOutcome;
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::sink_id::SinkId;
 
@@ -179,9 +179,9 @@ impl World {
             }
             for (index_key, entry) in &log.entries {
                 let is_true = match outcome(sink, entry) {
-                    Some(Outcome::Delivered) => table.contains(&entry.id),
-                    Some(Outcome::Parked) => entry.is_poison(sink),
-                    Some(Outcome::Dropped) => false,
+                    Some(DeliveryOutcome::Delivered) => table.contains(&entry.id),
+                    Some(DeliveryOutcome::Parked) => entry.is_poison(sink),
+                    Some(DeliveryOutcome::Dropped) => false,
                     None => !entry.addressees.include(sink) || copies(*index_key).count() == 0,
                 };
                 if !is_true {

@@ -11,7 +11,7 @@ use crate::wire::Word;
 use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Action, Condition, Content, Sibling};
-use ringfort_proto::paxos::operation::{Operation, Outcome, etag};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome, etag};
 use ringfort_proto::paxos::proposer::End;
 
 /// By then the first machines are a cluster.
@@ -194,7 +194,7 @@ impl World {
         wish.is_doubtful |= end == End::Unknown;
         let mut steps = Vec::new();
         match end {
-            End::Done(Outcome::Found(found)) => {
+            End::Done(OperationOutcome::Found(found)) => {
                 let seen = found.and_then(|sibling| Some((value_of(&sibling)?, sibling.dot)));
 
                 self.last_seen.insert(key, seen);
@@ -204,7 +204,7 @@ impl World {
                     ..ended
                 });
             }
-            End::Done(Outcome::Written { dot, .. }) => {
+            End::Done(OperationOutcome::Written { dot, .. }) => {
                 self.io
                     .strong
                     .writers
@@ -214,7 +214,7 @@ impl World {
                 (self.acked, wish.is_doubtful) = (self.acked + 1, false);
                 steps.push(ended);
             }
-            End::Done(Outcome::Refused(_, found)) => {
+            End::Done(OperationOutcome::Refused(_, found)) => {
                 // The writer of a version that lasted only within one proposal may be unknown. That
                 // refusal shows nothing.
                 let expects = found.map_or(Some(None), |dot| {
@@ -232,7 +232,7 @@ impl World {
                     ..ended
                 });
             }
-            End::Done(other) => assert_eq!(other, Outcome::OutboxFull),
+            End::Done(other) => assert_eq!(other, OperationOutcome::OutboxFull),
             End::Failed | End::Unknown if self.is_crowded() && wish.step.began > FORMED => {
                 return self.io.check(Err(Violation(
                     Promise::Answered,

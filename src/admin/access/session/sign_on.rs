@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use super::{Session, SignInError, sign_in_caller};
 use crate::access::Access;
-use provider::{Failure, Person, Provider, ProviderError};
+use provider::{Person, Provider, ProviderError, ProviderFailure};
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -200,7 +200,7 @@ impl SignOn {
         };
 
         provider
-            .map_err(Failure::from)
+            .map_err(ProviderFailure::from)
             .and_then(|it| it.sign_in_url(flow))
             .map_err(|failure| self.report_failure(failure))
     }
@@ -249,9 +249,9 @@ impl SignOn {
 
     /// Logs a failure and turns it into the error for the user. Only admins learn why the provider
     /// fails, because the reason names servers of the site.
-    fn report_failure(&self, failure: Failure) -> SignInError {
+    fn report_failure(&self, failure: ProviderFailure) -> SignInError {
         match failure {
-            Failure::Refused(why) => {
+            ProviderFailure::Refused(why) => {
                 // Only the start of the reason is logged, because the rest may quote a claim.
                 tracing::warn!(
                     why = why.split(['`', ';']).next(),
@@ -259,7 +259,7 @@ impl SignOn {
                 );
                 SignInError::Refused(why)
             }
-            Failure::Provider(why) | Failure::UnauthorizedClient(why) => {
+            ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why) => {
                 self.set_provider_failure(Some(why));
                 SignInError::ProviderFails
             }
@@ -290,8 +290,8 @@ impl SignOn {
         &self,
         flow: &Flow,
         params: CallbackParams,
-    ) -> Result<(SignOnOptions, Person), Failure> {
-        let refused = |why: &str| Failure::Refused(why.to_owned());
+    ) -> Result<(SignOnOptions, Person), ProviderFailure> {
+        let refused = |why: &str| ProviderFailure::Refused(why.to_owned());
         let Some(code) = params.code else {
             let description = params
                 .error_description
@@ -350,7 +350,7 @@ impl SignOn {
             // Keycloak leaves out an empty list. The user stays, because `oidc_claim` may be wrong.
             Err(why) => {
                 self.end_sessions(&caller, &name).await?;
-                return Err(self.report_failure(Failure::Refused(format!(
+                return Err(self.report_failure(ProviderFailure::Refused(format!(
                     "{why}; Ringfort reads the claim `{}`",
                     options.claim
                 ))));
@@ -370,7 +370,7 @@ impl SignOn {
             let why = format!(
                 "none of your groups has a right here; an admin can name one of {groups:.1000} in `oidc_scopes`"
             );
-            return Err(self.report_failure(Failure::Refused(why)));
+            return Err(self.report_failure(ProviderFailure::Refused(why)));
         }
 
         if state
@@ -466,13 +466,13 @@ impl SignOn {
         };
 
         match provider.redeem(&flow, "ringfort-test").await {
-            Err(Failure::Refused(_)) => Ok(format!(
+            Err(ProviderFailure::Refused(_)) => Ok(format!(
                 "it reads the provider's keys, and the provider does not refuse the client{warning}"
             )),
-            Err(Failure::UnauthorizedClient(why)) if last_callback.is_none() => {
+            Err(ProviderFailure::UnauthorizedClient(why)) if last_callback.is_none() => {
                 Err(SignOnTestError::Inconclusive { why })
             }
-            Err(Failure::Provider(why) | Failure::UnauthorizedClient(why)) => {
+            Err(ProviderFailure::Provider(why) | ProviderFailure::UnauthorizedClient(why)) => {
                 Err(SignOnTestError::TokenEndpoint { why })
             }
             Ok(_) => Err(SignOnTestError::AcceptsUnissuedCode),

@@ -4,7 +4,7 @@
 use super::{OpenCall, Process, ProcessPhase};
 use crate::blame::Obstacle;
 use crate::call::{CallError, Role, UnconfirmedFailure};
-use crate::failure::Failure;
+use crate::failure::EngineFailure;
 use crate::messages::ServerFailure;
 use ringfort_base::time;
 use ringfort_engine::wire::{Cause, ThrownError};
@@ -62,7 +62,7 @@ impl Process {
         } else {
             self.calls.get(&call)
         };
-        let failure = Failure::Call(
+        let failure = EngineFailure::Call(
             cause,
             ThrownError {
                 export: open.map(|it| it.call.work.export().to_owned()),
@@ -111,13 +111,13 @@ impl Process {
             .is_some_and(|open| open.call.work.is_speculative())
     }
 
-    fn fail_speculative_call(&mut self, call: u64, failure: Failure) {
+    fn fail_speculative_call(&mut self, call: u64, failure: EngineFailure) {
         let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else {
             return;
         };
 
         let mut broke_process = false;
-        if !matches!(failure, Failure::Call(Cause::Threw, _)) {
+        if !matches!(failure, EngineFailure::Call(Cause::Threw, _)) {
             tracing::info!(
                 "a method exceeded a limit on a row that may be stale; its process is replaced"
             );
@@ -137,7 +137,7 @@ impl Process {
 
     /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device,
     /// unless the call only timed out.
-    fn handle_exceeded_limit(&mut self, call: u64, failure: Failure) {
+    fn handle_exceeded_limit(&mut self, call: u64, failure: EngineFailure) {
         if let Some(open) = self.calls.get(&call) {
             self.version.bar_sender(&open.call, &failure);
         }
@@ -146,11 +146,11 @@ impl Process {
 
     /// Handles a process that exited because `call` ignored the interrupt. Its other calls are
     /// retried unless they may have written.
-    pub(super) fn handle_stuck_call(&mut self, call: u64) -> Failure {
+    pub(super) fn handle_stuck_call(&mut self, call: u64) -> EngineFailure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = match self.native_stack.take() {
-            Some(stack) => Failure::Signal(why.to_owned(), stack),
-            None => Failure::Process(why.to_owned()),
+            Some(stack) => EngineFailure::Signal(why.to_owned(), stack),
+            None => EngineFailure::Process(why.to_owned()),
         };
         if self.is_speculative(call) {
             self.fail_speculative_call(call, failure.clone());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{RequestError, Tally, Verdict};
+use super::{LoadVerdict, RequestError, Tally};
 use crate::load::plan::Operation;
 
 fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
@@ -21,11 +21,11 @@ fn tally(answered: u64, failed: u64, missed: u64) -> Tally {
 
 #[test]
 fn one_in_a_thousand_warns_and_more_fails() {
-    assert_eq!(tally(1000, 0, 0).verdict(), Verdict::Good);
-    assert_eq!(tally(999, 1, 0).verdict(), Verdict::Degraded);
-    assert_eq!(tally(999, 0, 1).verdict(), Verdict::Degraded);
-    assert_eq!(tally(998, 1, 1).verdict(), Verdict::Failed);
-    assert_eq!(tally(0, 1, 0).verdict(), Verdict::Failed);
+    assert_eq!(tally(1000, 0, 0).verdict(), LoadVerdict::Good);
+    assert_eq!(tally(999, 1, 0).verdict(), LoadVerdict::Degraded);
+    assert_eq!(tally(999, 0, 1).verdict(), LoadVerdict::Degraded);
+    assert_eq!(tally(998, 1, 1).verdict(), LoadVerdict::Failed);
+    assert_eq!(tally(0, 1, 0).verdict(), LoadVerdict::Failed);
 }
 
 #[test]

@@ -3,14 +3,14 @@
 use super::{light, sentence, why};
 use ringfort_base::id::NodeId;
 use ringfort_cluster::repair::nodes::NodeConvergence;
-use ringfort_observe::agree::{Part, Verdict};
+use ringfort_observe::agree::{AgreementVerdict, Part};
 
 fn row(id: u64, name: &str) -> NodeConvergence {
     let digest = Some("0123456789abcdef".to_owned());
     NodeConvergence {
         id: NodeId(id),
         name: name.to_owned(),
-        verdict: Verdict::Same,
+        verdict: AgreementVerdict::Same,
         differs_in: Vec::new(),
         behind: 0,
         said_s: Some(3),
@@ -59,8 +59,9 @@ fn the_headline_is_the_most_serious_finding() {
             "Machine c cannot be compared with this one, so the copies may differ."
         )
     );
-    let behind =
-        |rows: &mut [NodeConvergence]| (rows[1].verdict, rows[1].behind) = (Verdict::Behind, 3);
+    let behind = |rows: &mut [NodeConvergence]| {
+        (rows[1].verdict, rows[1].behind) = (AgreementVerdict::Behind, 3)
+    };
     assert_eq!(
         three(behind),
         headline(
@@ -70,7 +71,7 @@ fn the_headline_is_the_most_serious_finding() {
     );
     let differ = |row: &mut NodeConvergence, pairs| {
         (row.verdict, row.differs_in, row.differing) =
-            (Verdict::Differs, vec![Part::Data], Some(pairs));
+            (AgreementVerdict::Differs, vec![Part::Data], Some(pairs));
         (row.oldest_s, row.heals_s) = (Some(14), Some(9));
     };
     let data = three(|rows| {
@@ -98,7 +99,7 @@ fn the_headline_is_the_most_serious_finding() {
     );
     let silent = three(|rows| {
         differ(&mut rows[0], 1);
-        (rows[1].verdict, rows[2].verdict) = (Verdict::Silent, Verdict::Silent);
+        (rows[1].verdict, rows[2].verdict) = (AgreementVerdict::Silent, AgreementVerdict::Silent);
     });
     assert_eq!(
         silent,
@@ -108,9 +109,9 @@ fn the_headline_is_the_most_serious_finding() {
         )
     );
     let split = three(|rows| {
-        rows[0].verdict = Verdict::Silent;
+        rows[0].verdict = AgreementVerdict::Silent;
         (rows[1].verdict, rows[1].differs_in) =
-            (Verdict::Differs, vec![Part::Control, Part::Layout]);
+            (AgreementVerdict::Differs, vec![Part::Control, Part::Layout]);
     });
     assert_eq!(
         split,
@@ -125,15 +126,15 @@ fn the_headline_is_the_most_serious_finding() {
 fn a_word_is_explained() {
     let mut one = row(1, "a");
     assert_eq!((light(&one).word, why(&one)), ("equal", String::new()));
-    (one.verdict, one.behind) = (Verdict::Behind, 1);
+    (one.verdict, one.behind) = (AgreementVerdict::Behind, 1);
     assert_eq!(why(&one), "by 1 change of settings");
-    (one.verdict, one.differs_in) = (Verdict::Differs, vec![Part::Members]);
+    (one.verdict, one.differs_in) = (AgreementVerdict::Differs, vec![Part::Members]);
     assert_eq!(
         (light(&one).tone.class(), why(&one)),
         ("warn", "in which machines are up".to_owned())
     );
     one.differs_in = vec![Part::Control];
     assert_eq!(light(&one).tone.class(), "bad");
-    (one.verdict, one.said_s) = (Verdict::Silent, None);
+    (one.verdict, one.said_s) = (AgreementVerdict::Silent, None);
     assert_eq!(why(&one), "no report yet");
 }

@@ -4,7 +4,7 @@
 use crate::consensus::Consensus;
 use crate::group::handle::CONTROL_STATE_BYTES_MAX;
 use crate::group::tests::{add_session, append, begin, leader_ballot, open, put_admin, session};
-use crate::log::record::{Base, Record};
+use crate::log::record::{Base, RaftRecord};
 use crate::message::{
     CONTROL_MESSAGE_BYTES_MAX, Proposed, Request, RequestFrame, Response, ResponseFrame,
 };
@@ -39,22 +39,22 @@ fn members() -> Members {
 }
 
 /// One record of each kind.
-fn records() -> Vec<Record> {
-    let line = |content| Record::Line(LogEntry { id: ID, content });
+fn records() -> Vec<RaftRecord> {
+    let line = |content| RaftRecord::Line(LogEntry { id: ID, content });
     vec![
         line(EntryContent::Blank),
         line(EntryContent::Command(Box::new(Command::RemoveToken {
             id: 7,
         }))),
         line(EntryContent::Members(members())),
-        Record::Ballot(BALLOT),
-        Record::Truncate { since: 9 },
-        Record::Base(Base {
+        RaftRecord::Ballot(BALLOT),
+        RaftRecord::Truncate { since: 9 },
+        RaftRecord::Base(Base {
             purged: ID,
             ballot: Some(BALLOT),
             committed: None,
         }),
-        Record::Committed(ID),
+        RaftRecord::Committed(ID),
     ]
 }
 
@@ -76,7 +76,7 @@ fn a_record_is_stored_in_these_bytes() {
         .collect();
     assert_eq!(stored, RECORDS);
     for record in records() {
-        assert_eq!(Record::unseal(&record.seal()), Ok(record));
+        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 
@@ -105,9 +105,9 @@ fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read(
             id: ID,
             content: EntryContent::Command(Box::new(Command::AddToken(token))),
         };
-        let record = Record::Line(line);
+        let record = RaftRecord::Line(line);
         assert_eq!(codec::hex(&record.seal()), golden);
-        assert_eq!(Record::unseal(&record.seal()), Ok(record));
+        assert_eq!(RaftRecord::unseal(&record.seal()), Ok(record));
     }
 }
 

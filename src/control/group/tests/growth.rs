@@ -14,7 +14,7 @@ use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::applied::Applied;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::members::{Announcement, Change};
+use ringfort_proto::control::members::{Announcement, ClusterChange};
 use ringfort_proto::refusal::Refused;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -246,13 +246,13 @@ async fn a_node_speaks_for_itself_only() {
         release: "9.9.9".into(),
         name: None,
     };
-    let report = Command::Cluster(Change::Report {
+    let report = Command::Cluster(ClusterChange::Report {
         node: me,
         adopted: 1,
         synced: Vec::new(),
     });
-    let lost = Command::Cluster(Change::Lost { node: me });
-    let announce = Command::Cluster(Change::Announce {
+    let lost = Command::Cluster(ClusterChange::Lost { node: me });
+    let announce = Command::Cluster(ClusterChange::Announce {
         node: me,
         announcement,
     });

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
 use crate::bundle::documents::{Documents, items, list, text};
-use crate::timeline::suspects::{Change, Onset, Suspects};
+use crate::timeline::suspects::{Onset, SuspectChange, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::outcomes::{OK, Series, WRITES};
@@ -17,10 +17,10 @@ use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 const ALARM_LAG_MS: u64 = 30_000;
 
 /// The changes in the timeline, the latest first.
-fn timeline_changes(documents: &Documents) -> Vec<Change> {
+fn timeline_changes(documents: &Documents) -> Vec<SuspectChange> {
     let change = |entry: &Value| {
         let facts = parse_at(entry, "/facts")?;
-        Change::new(text(entry, "/at"), text(entry, "/text"), facts)
+        SuspectChange::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
     list(documents, "timeline", "/entries")
         .iter()
@@ -302,7 +302,7 @@ pub(super) fn removals(documents: &Documents) -> Vec<String> {
 
 /// The latest changes, except for [`removals`] and admitted nodes.
 pub(super) fn latest(documents: &Documents) -> Vec<String> {
-    let is_other = |change: &Change| {
+    let is_other = |change: &SuspectChange| {
         !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode)
     };
     let others = timeline_changes(documents).into_iter().filter(is_other);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use crate::history::series::{Range, Sampler};
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::time::WallTime;
-use ringfort_cluster::handoff::Progress;
+use ringfort_cluster::handoff::PullProgress;
 use ringfort_proto::cluster::member::message::{DiskNews, HandoffNews};
 use ringfort_runtime::cluster::status::LoadReport;
 
@@ -24,7 +24,7 @@ impl Sampler {
                 .unwrap_or_else(|| self.store.index_bytes()),
         };
 
-        let Progress { bytes, eta, .. } = self.handoff.progress();
+        let PullProgress { bytes, eta, .. } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
         let digests = Some(self.repair.digests_now());
         let received_bytes = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use super::advice;
 use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
-use crate::timeline::suspects::{Change, DEFINITION_EFFECT_DELAY_MS, Onset, Suspects};
+use crate::timeline::suspects::{DEFINITION_EFFECT_DELAY_MS, Onset, SuspectChange, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::Cause;
 use ringfort_observe::outcomes::dependencies::{Dependencies, Obstacle};
@@ -67,7 +67,7 @@ impl SiteEvidence<'_> {
             entries
                 .into_iter()
                 .rev()
-                .filter_map(|it| Change::new(it.at, it.text, it.facts?)),
+                .filter_map(|it| SuspectChange::new(it.at, it.text, it.facts?)),
         );
 
         // One change that breaks several components is one finding.
@@ -126,7 +126,7 @@ impl SiteEvidence<'_> {
     }
 
     /// Selects the changes that may explain `cause`.
-    fn suspects(&self, cause: &Cause, changes: &[Change]) -> Suspects {
+    fn suspects(&self, cause: &Cause, changes: &[SuspectChange]) -> Suspects {
         let lead = &cause.lead;
         if lead.series.is_outage() {
             return Suspects::default();
@@ -154,7 +154,7 @@ impl SiteEvidence<'_> {
         // refusals is merely the last one that succeeded.
         let is_refused_by_document =
             lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
-        let is_harmless = |change: &&Change| {
+        let is_harmless = |change: &&SuspectChange| {
             is_refused_by_document && change.facts.action == Some(AuditAction::WriteData)
         };
         let changes = Vec::from_iter(
@@ -197,7 +197,7 @@ impl SiteEvidence<'_> {
         &self,
         misses: &Trend,
         resources: &[Resource],
-        changes: &[Change],
+        changes: &[SuspectChange],
         suspects: &mut Suspects,
     ) {
         let is_write = |it: &Series| it.activity == WRITES && it.result == OK;
@@ -205,7 +205,7 @@ impl SiteEvidence<'_> {
             .traffic
             .periods(&|it| is_write(it) && it.component() == misses.series.component());
 
-        for Change {
+        for SuspectChange {
             at, text, facts, ..
         } in changes.iter().filter(|it| it.effects.alters())
         {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::relay::{COMMAND_TIMEOUT, Failure, FailureKind, Relay};
+use super::relay::{COMMAND_TIMEOUT, FailureKind, Relay, RelayFailure};
 use super::{SendError, queue};
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -70,11 +70,11 @@ struct Backoff {
     since: Instant,
     until: Instant,
     pause: Duration,
-    failure: Failure,
+    failure: RelayFailure,
 }
 
 impl Backoff {
-    fn after(previous: Option<Self>, failure: Failure) -> Self {
+    fn after(previous: Option<Self>, failure: RelayFailure) -> Self {
         let now = time::mono();
         let doubled = previous
             .as_ref()
@@ -100,7 +100,7 @@ impl Backoff {
 impl DeliveryState {
     /// Records the result of a session with the relay. Returns the failure if it concerns only that
     /// mail.
-    fn record_session(&mut self, result: Result<(), Failure>) -> Option<Failure> {
+    fn record_session(&mut self, result: Result<(), RelayFailure>) -> Option<RelayFailure> {
         let previous = self.blocked.take();
         match result {
             Err(failure)
@@ -237,7 +237,7 @@ impl Outbox {
 
             let mut delivery = self.delivery.lock();
             match delivery.record_session(result) {
-                Some(Failure {
+                Some(RelayFailure {
                     kind: FailureKind::Rejected,
                     why,
                 }) => {
@@ -388,8 +388,8 @@ impl Subsystem for Outbox {
     }
 }
 
-fn send_file(relay: &mut Relay, path: &Path) -> Result<(), Failure> {
-    let mail = fs::read(path).map_err(|error| Failure {
+fn send_file(relay: &mut Relay, path: &Path) -> Result<(), RelayFailure> {
+    let mail = fs::read(path).map_err(|error| RelayFailure {
         kind: FailureKind::Deferred,
         why: format!("{}: {error}", path.display()),
     })?;
@@ -407,7 +407,7 @@ fn send_file(relay: &mut Relay, path: &Path) -> Result<(), Failure> {
             // Remove the file before `QUIT`, because a node that ends in between would send the
             // mail again.
             let _gone = fs::remove_file(path);
-            result.map_err(|failure| Failure {
+            result.map_err(|failure| RelayFailure {
                 why: format!("it was for {}, and {}", private(&to), failure.why),
                 ..failure
             })

@@ -44,14 +44,14 @@ pub(crate) enum FailureKind {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
-pub(crate) struct Failure {
+pub(crate) struct RelayFailure {
     pub kind: FailureKind,
     pub why: String,
 }
 
 impl FailureKind {
-    fn because(self, why: impl ToString) -> Failure {
-        Failure {
+    fn because(self, why: impl ToString) -> RelayFailure {
+        RelayFailure {
             kind: self,
             why: why.to_string(),
         }
@@ -69,8 +69,8 @@ impl Relay {
     pub async fn with_session<T: Send + 'static>(
         options: &MailOptions,
         timeout: Duration,
-        work: impl FnOnce(&mut Self) -> Result<T, Failure> + Send + 'static,
-    ) -> Result<T, Failure> {
+        work: impl FnOnce(&mut Self) -> Result<T, RelayFailure> + Send + 'static,
+    ) -> Result<T, RelayFailure> {
         let unreachable_error = |why: String| {
             FailureKind::Unreachable.because(format!("the relay is not reached: {}", private(&why)))
         };
@@ -137,7 +137,7 @@ impl Relay {
     }
 
     /// Logs in, if a user is configured.
-    pub(super) fn log_in(&mut self) -> Result<(), Failure> {
+    pub(super) fn log_in(&mut self) -> Result<(), RelayFailure> {
         if self.options.user.is_empty() {
             return Ok(());
         }
@@ -184,7 +184,7 @@ impl Relay {
     }
 
     /// Logs in and sends a mail to one recipient.
-    pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), Failure> {
+    pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), RelayFailure> {
         self.send_within(MAIL_TIMEOUT, to, mail)
     }
 
@@ -194,7 +194,7 @@ impl Relay {
         timeout: Duration,
         to: &str,
         mail: &[u8],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), RelayFailure> {
         self.send_envelope(&[to.to_owned()], !mail.is_ascii())?;
         self.connection
             .command(Data)
@@ -209,12 +209,12 @@ impl Relay {
     }
 
     /// Checks whether the relay would accept a mail for these recipients.
-    pub(crate) fn try_recipients(&mut self, to: &[String]) -> Result<(), Failure> {
+    pub(crate) fn try_recipients(&mut self, to: &[String]) -> Result<(), RelayFailure> {
         self.send_envelope(to, false)
     }
 
     /// Logs in, and sends `MAIL FROM` and one `RCPT TO` for each recipient.
-    fn send_envelope(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), Failure> {
+    fn send_envelope(&mut self, to: &[String], is_eight_bit: bool) -> Result<(), RelayFailure> {
         self.log_in()?;
 
         let address = |text: &str| {
@@ -405,7 +405,7 @@ fn is_tls_failure(error: &Error) -> bool {
     tls_error(error).is_some() || error.status().map(u16::from) == Some(454)
 }
 
-fn classify_error(error: &Error) -> Failure {
+fn classify_error(error: &Error) -> RelayFailure {
     let text = private(&describe_error(error));
     match error.status().map(u16::from) {
         // Status 530 means "Authentication required" (RFC 4954 §6).

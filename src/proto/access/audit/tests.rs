@@ -2,7 +2,9 @@
 
 use core::net::{IpAddr, Ipv4Addr};
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, Log, Outcome, Via};
+use crate::access::audit::{
+    AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, AuditOutcome, Log, Via,
+};
 use ringfort_base::codec;
 
 fn by(name: &str, at_ms: u64) -> Attribution {
@@ -21,7 +23,7 @@ fn log(entries: u64) -> Log {
             by("ann", at_ms),
             format!("makes bucket `b{at_ms}`"),
             None,
-            Outcome::Made,
+            AuditOutcome::Made,
         );
     }
     log
@@ -53,7 +55,7 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
         |one| one.via = Via::Token,
         |one| one.from = None,
         |one| one.what.push('x'),
-        |one| one.outcome = Outcome::Changed,
+        |one| one.outcome = AuditOutcome::Changed,
         |one| one.hash = "00".repeat(32),
     ];
     for change in changes {
@@ -85,8 +87,8 @@ fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end()
     let mut again = codec::unseal::<Log>(1, b"", &sealed).unwrap();
     assert_eq!(again, many);
     let mut also = many;
-    again.push(by("bob", 1), "x".to_owned(), None, Outcome::Noted);
-    also.push(by("bob", 1), "x".to_owned(), None, Outcome::Noted);
+    again.push(by("bob", 1), "x".to_owned(), None, AuditOutcome::Noted);
+    also.push(by("bob", 1), "x".to_owned(), None, AuditOutcome::Noted);
     assert_eq!(again, also);
 }
 
@@ -97,7 +99,7 @@ fn a_hash_is_made_as_the_module_documents() {
         by("ann", 1_795_188_990_123),
         "makes bucket `b`".to_owned(),
         None,
-        Outcome::Made,
+        AuditOutcome::Made,
     );
     // From Python's hashlib over the layout in the file's head.
     assert_eq!(

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{ROW_CALLS_MAX, VERSION, archive_key, moved_archive_key};
 use crate::app::once::OnceScope;
-use crate::app::row::{Json, Row};
-use crate::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use crate::app::row::{Json, ObjectRow};
+use crate::app::turn::{ObjectChange, Refusal, Trigger, Turn, TurnStep};
 use crate::kv::bucket::PLACED_BIT;
 use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
@@ -54,7 +54,7 @@ struct Counter {
     now_ms: u64,
 }
 
-fn call(once: u64, argument: &str) -> (Turn, Step) {
+fn call(once: u64, argument: &str) -> (Turn, TurnStep) {
     let trigger = Trigger::Call {
         method: "add".into(),
         argument: None,
@@ -62,7 +62,7 @@ fn call(once: u64, argument: &str) -> (Turn, Step) {
     };
     (
         Turn::new(trigger, 1).with_once_scope(Some(OnceScope::new(b"van-1", Some(argument)))),
-        Step::Read,
+        TurnStep::Read,
     )
 }
 
@@ -71,44 +71,46 @@ fn number(json: &Json) -> u64 {
 }
 
 impl Counter {
-    fn step(&mut self, turn: &mut Turn, step: Step) -> Step {
+    fn step(&mut self, turn: &mut Turn, step: TurnStep) -> TurnStep {
         let now_ms = self.now_ms;
         match step {
-            Step::Read | Step::Confirm => turn.on_read(
+            TurnStep::Read | TurnStep::Confirm => turn.on_read(
                 self.row
                     .value
                     .as_ref()
                     .map(|(body, etag)| (&body.0[..], etag.clone())),
                 now_ms,
             ),
-            Step::ReadArchive => turn.on_archive_read(self.archive.value.clone(), now_ms),
-            Step::Run { .. } => {
+            TurnStep::ReadArchive => turn.on_archive_read(self.archive.value.clone(), now_ms),
+            TurnStep::Run { .. } => {
                 let count = turn.row().state.as_ref().map_or(0, number) + 1;
                 let result = serde_json::value::to_raw_value(&count).unwrap();
                 let state = (!self.is_removed).then(|| result.clone());
                 turn.on_method_result(
-                    Ok(Change {
+                    Ok(ObjectChange {
                         state,
                         result,
-                        ..Change::default()
+                        ..ObjectChange::default()
                     }),
                     now_ms,
                 )
             }
-            Step::Write(action, condition) => match self.row.write(action, &condition) {
+            TurnStep::Write(action, condition) => match self.row.write(action, &condition) {
                 Some(etag) => turn.on_written(etag, now_ms),
                 None => turn.on_conflict(),
             },
-            Step::WriteArchive(action, condition) => match self.archive.write(action, &condition) {
-                Some(etag) => turn.on_archive_written(etag, now_ms),
-                None => turn.on_conflict(),
-            },
-            Step::Deliver | Step::End => Step::End,
+            TurnStep::WriteArchive(action, condition) => {
+                match self.archive.write(action, &condition) {
+                    Some(etag) => turn.on_archive_written(etag, now_ms),
+                    None => turn.on_conflict(),
+                }
+            }
+            TurnStep::Deliver | TurnStep::End => TurnStep::End,
         }
     }
 
-    fn run(&mut self, (mut turn, mut step): (Turn, Step)) -> Result<Json, Refusal> {
-        while !matches!(step, Step::End) {
+    fn run(&mut self, (mut turn, mut step): (Turn, TurnStep)) -> Result<Json, Refusal> {
+        while !matches!(step, TurnStep::End) {
             step = self.step(&mut turn, step);
         }
         turn.take_response().unwrap()
@@ -122,8 +124,8 @@ impl Counter {
         self.row.written_bytes + self.archive.written_bytes
     }
 
-    fn row(&self) -> Row {
-        Row::decode(&self.row.value.as_ref().unwrap().0.0).unwrap()
+    fn row(&self) -> ObjectRow {
+        ObjectRow::decode(&self.row.value.as_ref().unwrap().0.0).unwrap()
     }
 
     fn after_calls(calls: u64) -> Self {
@@ -176,7 +178,7 @@ fn a_removed_object_leaves_no_archive() {
 
     counter.now_ms += DAY_MS;
     counter
-        .run((Turn::new(Trigger::Timer, 1), Step::Read))
+        .run((Turn::new(Trigger::Timer, 1), TurnStep::Read))
         .unwrap();
     assert!(counter.row.value.is_none());
     assert!(counter.archive.value.is_none());
@@ -240,7 +242,7 @@ fn concurrent_turns_that_stop_at_any_step_count_each_key_once() {
                     "seed {seed}, key {once}"
                 );
             }
-            if !matches!(step, Step::End) && draw(20) != 0 {
+            if !matches!(step, TurnStep::End) && draw(20) != 0 {
                 turns.insert(slot, (once, (turn, step)));
             }
         }

@@ -1,6 +1,6 @@
 //! The stored form of an object, and the rules that span more time than a simulation covers.
 
-use super::{Change, Json, Refusal, Row, Step, Trigger, Turn};
+use super::{Json, ObjectChange, ObjectRow, Refusal, Trigger, Turn, TurnStep};
 use crate::app::row::STUCK_ALARM;
 use crate::kv::object::Action;
 use crate::queue::id::{JobId, RunningJob, Tag};
@@ -18,7 +18,7 @@ fn call(once: Option<u64>) -> Trigger {
 fn run_turn(
     stored: &mut Option<Vec<u8>>,
     trigger: Trigger,
-    outcome: Result<Change, String>,
+    outcome: Result<ObjectChange, String>,
     now_ms: u64,
 ) -> (bool, Option<Refusal>) {
     let mut turn = Turn::new(trigger, 1);
@@ -26,16 +26,16 @@ fn run_turn(
         stored.as_deref().map(|bytes| (bytes, String::new())),
         now_ms,
     );
-    if matches!(step, Step::ReadArchive) {
+    if matches!(step, TurnStep::ReadArchive) {
         step = turn.on_archive_read(None, now_ms);
     }
 
-    let has_run = matches!(step, Step::Run { .. });
+    let has_run = matches!(step, TurnStep::Run { .. });
     if has_run {
         step = turn.on_method_result(outcome, now_ms);
     }
 
-    if let Step::Write(action, _) = step {
+    if let TurnStep::Write(action, _) = step {
         *stored = if let Action::Put { body, .. } = action {
             Some(body.0.to_vec())
         } else {
@@ -49,7 +49,7 @@ fn run_turn(
 #[test]
 fn the_stored_bytes_stay_as_they_are() {
     let golden = include_bytes!("golden_v1.json").trim_ascii();
-    let mut row = Row::decode(golden).unwrap();
+    let mut row = ObjectRow::decode(golden).unwrap();
     row.prune_and_reschedule(9, None);
     assert_eq!(row.encode().unwrap(), golden);
 }
@@ -65,7 +65,7 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
     ] {
         let mut stored = Some(value.into());
         std::assert_matches!(
-            run_turn(&mut stored, call(Some(1)), Ok(Change::default()), 0),
+            run_turn(&mut stored, call(Some(1)), Ok(ObjectChange::default()), 0),
             (false, Some(_)),
             "{value}"
         );
@@ -76,8 +76,15 @@ fn a_foreign_value_or_a_later_format_is_never_overwritten() {
 #[test]
 fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_after_its_removal() {
     let mut stored = None;
-    let mut runs =
-        |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(Change::default()), now_ms).0;
+    let mut runs = |once, now_ms| {
+        run_turn(
+            &mut stored,
+            call(Some(once)),
+            Ok(ObjectChange::default()),
+            now_ms,
+        )
+        .0
+    };
     assert!((0..100).all(|once| runs(once, 0)));
     assert!(!runs(0, 0));
     assert!((1..=5).all(|step| runs(99 + step, step * 120_000)));
@@ -86,7 +93,12 @@ fn an_object_remembers_its_recent_calls_and_sixteen_older_ones_also_for_a_day_af
 
     for (now_ms, is_kept) in [(86_999_999, true), (87_000_000, false)] {
         assert_eq!(
-            run_turn(&mut stored, Trigger::Timer, Ok(Change::default()), now_ms),
+            run_turn(
+                &mut stored,
+                Trigger::Timer,
+                Ok(ObjectChange::default()),
+                now_ms
+            ),
             (false, None)
         );
         assert_eq!(stored.is_some(), is_kept);
@@ -99,7 +111,7 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
     let mut now_ms = 0;
     for tries in 0..100 {
         assert!(run_turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
-        let row = Row::decode(stored.as_ref().unwrap()).unwrap();
+        let row = ObjectRow::decode(stored.as_ref().unwrap()).unwrap();
         now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
         assert_eq!(
             (row.due, row.alarms.contains(STUCK_ALARM)),
@@ -111,10 +123,10 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
     run_turn(
         &mut stored,
         Trigger::Wake,
-        Ok(Change {
+        Ok(ObjectChange {
             state,
             alarms: [STUCK_ALARM.into()].into(),
-            ..Change::default()
+            ..ObjectChange::default()
         }),
         0,
     );
@@ -128,7 +140,7 @@ fn a_retry_that_a_wrong_clock_has_put_off_runs_at_the_next_check() {
     assert_eq!([1 << 40, 5, 6].map(runs), [true, true, false]);
 }
 
-fn change_with_job(group: &str, text: &str) -> Change {
+fn change_with_job(group: &str, text: &str) -> ObjectChange {
     let put = format!(
         r#"{{"bucket":"q","key":"random","value":{{"text":"{text}"}},"job":{{"group":"{group}"}}}}"#
     );
@@ -141,9 +153,9 @@ fn change_with_job(group: &str, text: &str) -> Change {
 #[test]
 fn a_long_outage_makes_an_object_forget_no_recent_call() {
     let mut stored = None;
-    let change = || Change {
+    let change = || ObjectChange {
         state: serde_json::from_str("1").ok(),
-        ..Change::default()
+        ..ObjectChange::default()
     };
     let mut runs = |once, now_ms| run_turn(&mut stored, call(Some(once)), Ok(change()), now_ms).0;
     assert!(runs(0, 0));
@@ -154,9 +166,9 @@ fn a_long_outage_makes_an_object_forget_no_recent_call() {
 #[test]
 fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
     let refusal = |waiting_bytes, group, job: Option<&str>| {
-        let row = Row {
+        let row = ObjectRow {
             out: change_with_job("full", &"x".repeat(waiting_bytes)).out,
-            ..Row::default()
+            ..ObjectRow::default()
         };
         let job = job.map(|key| RunningJob {
             queue: None,
@@ -167,7 +179,10 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
         });
         let mut turn = Turn::new(call(None), 1).with_calling_job(job);
         turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
-        std::assert_matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. });
+        std::assert_matches!(
+            turn.on_delivered(Err(String::new()), 0),
+            TurnStep::Run { .. }
+        );
 
         turn.on_method_result(Ok(change_with_job(group, "new")), 0);
         assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
@@ -222,10 +237,10 @@ fn an_old_backlog_is_tried_twice_a_minute() {
         tries: 100,
         error: String::new(),
     });
-    let mut row = Row {
+    let mut row = ObjectRow {
         out: change_with_job("full", "job").out,
         failure,
-        ..Row::default()
+        ..ObjectRow::default()
     };
     row.prune_and_reschedule(0, None);
     assert_eq!(row.due, Some(30_000));
@@ -237,14 +252,27 @@ fn a_slow_clock_makes_a_removed_object_forget_no_call() {
     run_turn(
         &mut stored,
         call(Some(0)),
-        Ok(Change {
+        Ok(ObjectChange {
             doubt_ms: 1 << 40,
-            ..Change::default()
+            ..ObjectChange::default()
         }),
         0,
     );
-    run_turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
-    assert!(!run_turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
+    run_turn(
+        &mut stored,
+        Trigger::Timer,
+        Ok(ObjectChange::default()),
+        1 << 40,
+    );
+    assert!(
+        !run_turn(
+            &mut stored,
+            call(Some(0)),
+            Ok(ObjectChange::default()),
+            1 << 40
+        )
+        .0
+    );
 }
 
 #[test]
@@ -252,21 +280,27 @@ fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
     let row = |etag: &str| Some((&br#"{"format":1,"state":1}"#[..], etag.to_owned()));
     let after_an_error = || {
         let mut turn = Turn::new(call(None), 1);
-        std::assert_matches!(turn.start_from_local_row(row("local"), 0), Step::Run { .. });
-        std::assert_matches!(turn.on_method_result(Err("empty".into()), 0), Step::Confirm);
+        std::assert_matches!(
+            turn.start_from_local_row(row("local"), 0),
+            TurnStep::Run { .. }
+        );
+        std::assert_matches!(
+            turn.on_method_result(Err("empty".into()), 0),
+            TurnStep::Confirm
+        );
         assert!(turn.take_response().is_none());
         turn
     };
 
     let mut current = after_an_error();
-    std::assert_matches!(current.on_read(row("local"), 0), Step::End);
+    std::assert_matches!(current.on_read(row("local"), 0), TurnStep::End);
     assert_eq!(
         current.take_response().unwrap().err(),
         Some(Refusal::Threw("empty".into()))
     );
 
     let mut stale = after_an_error();
-    std::assert_matches!(stale.on_read(row("newer"), 0), Step::Run { .. });
+    std::assert_matches!(stale.on_read(row("newer"), 0), TurnStep::Run { .. });
     assert!(stale.take_response().is_none());
 }
 

@@ -37,7 +37,7 @@ fn backlog_with<const N: usize>(hours: [u64; N]) -> (Backlog, [Item; N]) {
             number: Addressees::UpTo(SINK).number(actor(1), hour + 1),
         };
         backlog.stored(Slot::Entry(id), 100);
-        backlog.read(segment, &Progress::default(), 0);
+        backlog.read(segment, &DeliveryProgress::default(), 0);
         (SINK, id)
     });
     (backlog, items)
@@ -91,10 +91,10 @@ fn a_node_that_takes_over_waits_and_first_reads_what_others_sent() {
         ),
         (0, 2, 0)
     );
-    let mut theirs = Progress::default();
-    theirs.record(SINK, sent.1.number, Outcome::Delivered);
+    let mut theirs = DeliveryProgress::default();
+    theirs.record(SINK, sent.1.number, DeliveryOutcome::Delivered);
     backlog.read(sent.1.segment, &theirs, 0);
-    backlog.read(left.1.segment, &Progress::default(), 0);
+    backlog.read(left.1.segment, &DeliveryProgress::default(), 0);
     assert_eq!(
         (
             backlog.next("s", &[SINK], 9, &[], 500),
@@ -121,7 +121,7 @@ fn a_delivered_entry_stays_for_keep_unless_space_is_short() {
                 .map(|(_, done)| done)
                 .unwrap_or_default()
         };
-        backlog.record(item, Outcome::Delivered, "", 5);
+        backlog.record(item, DeliveryOutcome::Delivered, "", 5);
         assert!(save(&mut backlog).is_empty());
         backlog.retire(wall_ms, is_short);
         assert_eq!(save(&mut backlog).contains(item.1.number), goes);
@@ -159,7 +159,7 @@ fn buckets_take_turns_however_old_their_entries_are() {
         let segment = Segment::at(log, PartitionId(0), hour * HOUR_MS);
         let number = Addressees::UpTo(other.0).number(actor(1), count);
         backlog.stored(Slot::Entry(EntryId { segment, number }), 1);
-        backlog.read(segment, &Progress::default(), 0);
+        backlog.read(segment, &DeliveryProgress::default(), 0);
     }
     let mut feeds_of_next = |limit| {
         backlog
@@ -180,7 +180,7 @@ fn a_withheld_entry_is_not_confirmed_and_comes_again_later() {
     assert!(backlog.lease("s", 7, vec![stuck, sent], 0, 50));
     backlog.withhold("s", 7, &[stuck], 0);
     assert_eq!(backlog.end_lease("s", 7, 0), Some(vec![sent]));
-    backlog.record(sent, Outcome::Delivered, "", 0);
+    backlog.record(sent, DeliveryOutcome::Delivered, "", 0);
     assert_eq!(
         (backlog.is_waiting(stuck), backlog.is_waiting(sent)),
         (true, false)

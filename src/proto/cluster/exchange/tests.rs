@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::ledger::{BUSY_ROOT_MS, LONG_SEARCH_PAGES, Ledger, THOROUGH_EVERY};
 use super::{
-    Compare, CompareTotals, Effect, Mode, PAGES_PER_SAMPLE, Pair, RECHECK_DELAY_MS, Root,
+    Compare, CompareTotals, ExchangeEffect, Mode, PAGES_PER_SAMPLE, Pair, RECHECK_DELAY_MS, Root,
     SAMPLE_AGAIN_MS, starts_comparison,
 };
 use crate::cluster::merkle::{Difference, Leaves, Tree};
@@ -183,8 +183,8 @@ fn some() -> Difference {
     lacking(&[("lost", 1)])
 }
 
-fn request_digests(request_id: u64, of: &Difference, after: Option<u8>) -> Effect<u8> {
-    Effect::RequestDigests {
+fn request_digests(request_id: u64, of: &Difference, after: Option<u8>) -> ExchangeEffect<u8> {
+    ExchangeEffect::RequestDigests {
         request_id,
         scope: of.scope(),
         after,
@@ -202,7 +202,7 @@ fn writes_in_flight_are_not_searched_for() {
         compare.handle_timeout(SAMPLE_AGAIN_MS);
         assert_eq!(
             compare.poll_effect(),
-            Some(Effect::RequestLeaves { request_id: 2 })
+            Some(ExchangeEffect::RequestLeaves { request_id: 2 })
         );
 
         compare.leaves(
@@ -221,7 +221,7 @@ fn writes_in_flight_are_not_searched_for() {
 fn a_search_ends_when_a_hint_has_closed_the_difference() {
     let mut compare = Compare::begin(Mode::Settled, 0);
     compare.leaves(1, some(), 0);
-    while let Some(Effect::RequestDigests { request_id, .. }) = compare.poll_effect() {
+    while let Some(ExchangeEffect::RequestDigests { request_id, .. }) = compare.poll_effect() {
         compare.digests(request_id, [], [], Some(request_id), 0);
     }
 
@@ -237,7 +237,7 @@ fn what_differs_twice_is_brought_and_sent() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::RequestLeaves { request_id: 1 })
+        Some(ExchangeEffect::RequestLeaves { request_id: 1 })
     );
     compare.leaves(1, some(), 1);
     assert_eq!(
@@ -263,7 +263,7 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.handle_timeout(3 + RECHECK_DELAY_MS);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Recheck {
+        Some(ExchangeEffect::Recheck {
             request_id: 4,
             keys: vec![2, 3, 4, 5]
         })
@@ -278,7 +278,7 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.rechecked(4, &now, 9);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Fetch {
+        Some(ExchangeEffect::Fetch {
             request_id: 5,
             keys: vec![2, 4]
         })
@@ -286,7 +286,7 @@ fn what_differs_twice_is_brought_and_sent() {
     compare.brought(5, 2, 10);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Send {
+        Some(ExchangeEffect::Send {
             request_id: 6,
             keys: vec![(2, Some(21)), (5, None)]
         })
@@ -344,7 +344,7 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     );
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Fetch {
+        Some(ExchangeEffect::Fetch {
             request_id: 4,
             keys: vec![1]
         })
@@ -353,7 +353,7 @@ fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     compare.brought(4, 1, RECHECK_DELAY_MS);
     assert_eq!(
         compare.poll_effect(),
-        Some(Effect::Send {
+        Some(ExchangeEffect::Send {
             request_id: 5,
             keys: vec![(1, Some(12))]
         })
@@ -408,10 +408,10 @@ impl Two {
                     now_ms = compare.poll_timeout();
                     compare.handle_timeout(now_ms);
                 }
-                Some(Effect::RequestLeaves { request_id }) => {
+                Some(ExchangeEffect::RequestLeaves { request_id }) => {
                     compare.leaves(request_id, self.tree(0).difference(&self.tree(1)), now_ms);
                 }
-                Some(Effect::RequestDigests {
+                Some(ExchangeEffect::RequestDigests {
                     request_id,
                     scope,
                     after,
@@ -424,7 +424,7 @@ impl Two {
                     mine.retain(|(key, _)| last.is_none_or(|last| *key <= last));
                     compare.digests(request_id, mine, theirs, last, now_ms);
                 }
-                Some(Effect::Recheck { request_id, keys }) => {
+                Some(ExchangeEffect::Recheck { request_id, keys }) => {
                     let pair = |key: &u8| Pair {
                         mine: self.0[0].get(key).copied(),
                         theirs: self.0[1].get(key).copied(),
@@ -432,7 +432,7 @@ impl Two {
                     let now = keys.iter().map(|key| (*key, pair(key))).collect();
                     compare.rechecked(request_id, &now, now_ms);
                 }
-                Some(Effect::Fetch { request_id, keys }) => {
+                Some(ExchangeEffect::Fetch { request_id, keys }) => {
                     let mut changed = 0;
                     for key in keys {
                         let theirs = self.0[1][&key];
@@ -442,7 +442,7 @@ impl Two {
                     }
                     compare.brought(request_id, changed, now_ms);
                 }
-                Some(Effect::Send { request_id, keys }) => {
+                Some(ExchangeEffect::Send { request_id, keys }) => {
                     let mut count = 0;
                     for (key, theirs) in keys {
                         let mine = self.0[0][&key];

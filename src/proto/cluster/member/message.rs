@@ -122,7 +122,7 @@ pub enum Goodbye {
 
 /// A node's report on itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct GossipRecord {
     pub(super) start: u64,
     /// This number rises with every change of the record.
     pub(super) seq: u64,
@@ -175,7 +175,7 @@ pub fn stamped(bytes: &[u8]) -> (u64, &[u8]) {
     }
 }
 
-pub(super) fn encode(cluster: ClusterId, record: &Record, packet: &[u8]) -> Vec<u8> {
+pub(super) fn encode(cluster: ClusterId, record: &GossipRecord, packet: &[u8]) -> Vec<u8> {
     let mut bytes = vec![VERSION];
     bytes.extend_from_slice(&cluster.0.to_le_bytes());
     ringfort_base::codec::append(&mut bytes, record);
@@ -188,7 +188,7 @@ pub(super) fn decode(
     cluster: ClusterId,
     from: NodeId,
     bytes: &[u8],
-) -> Result<(Record, &[u8]), Ignored> {
+) -> Result<(GossipRecord, &[u8]), Ignored> {
     if bytes.len() > MEMBER_MESSAGE_BYTES_MAX {
         return Err(Ignored::Size);
     }
@@ -202,7 +202,7 @@ pub(super) fn decode(
         return Err(Ignored::Foreign);
     }
 
-    let Ok((record, packet)) = postcard::take_from_bytes::<Record>(rest) else {
+    let Ok((record, packet)) = postcard::take_from_bytes::<GossipRecord>(rest) else {
         return Err(Ignored::Malformed);
     };
     let is_release_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '+');
@@ -229,8 +229,8 @@ pub(super) fn decode(
 #[cfg(test)]
 mod tests {
     use super::{
-        Digests, DiskNews, Goodbye, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News, Record, Serving,
-        decode, encode,
+        Digests, DiskNews, Goodbye, GossipRecord, HandoffNews, MEMBER_MESSAGE_BYTES_MAX, News,
+        Serving, decode, encode,
     };
     use crate::alarm_code::{CODES, CodeSet};
     use crate::cluster::durability::{DurablePositions, Reach};
@@ -280,7 +280,7 @@ mod tests {
             wall_ms: u64::MAX,
             alarms: CodeSet::from_iter(CODES),
         };
-        let record = Record {
+        let record = GossipRecord {
             start: u64::MAX,
             seq: u64::MAX,
             goodbye: Some(Goodbye::Stop),

@@ -9,7 +9,7 @@ use crate::cluster::member::message::{
     Digests, DiskNews, Goodbye, HandoffNews, Ignored, MEMBER_MESSAGE_BYTES_MAX, News, Serving,
 };
 use crate::cluster::member::view::{Link, Reason, Status};
-use crate::cluster::member::{Effect, HEALTH_SCORE_MAX, Membership, Setup};
+use crate::cluster::member::{HEALTH_SCORE_MAX, MemberEffect, Membership, Setup};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_test_deps::rounds;
 
@@ -113,7 +113,7 @@ impl World {
             }
         }
         let mut effects = Vec::new();
-        while let Some(Effect::Send { to, bytes }) = member.poll_effect() {
+        while let Some(MemberEffect::Send { to, bytes }) = member.poll_effect() {
             effects.push((to, bytes));
         }
         for (to, bytes) in effects {

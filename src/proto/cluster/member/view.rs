@@ -6,7 +6,7 @@ use std::time::Duration;
 use foca::State;
 
 use crate::cluster::member::identity::Id;
-use crate::cluster::member::message::{Goodbye, News, Record};
+use crate::cluster::member::message::{Goodbye, GossipRecord, News};
 use ringfort_base::limits::{GONE_AFTER, RECENT_CONTACT, SILENCE_SUSPECT_AFTER};
 use ringfort_base::time::millis;
 
@@ -93,7 +93,7 @@ pub enum MayReturn {
 /// The inputs from which the view of one node is derived.
 pub(super) struct ViewInputs<'a> {
     pub(super) swim_state: Option<(Id, State)>,
-    pub(super) record: Option<(&'a Record, u64)>,
+    pub(super) record: Option<(&'a GossipRecord, u64)>,
     pub(super) link: Link,
     pub(super) now_ms: u64,
 }
@@ -216,7 +216,7 @@ impl ViewInputs<'_> {
         }
 
         // A goodbye from an earlier run does not apply to this one.
-        let is_current = |record: &Record| {
+        let is_current = |record: &GossipRecord| {
             self.swim_state
                 .is_none_or(|(id, _)| id.start <= record.start)
         };
@@ -252,7 +252,7 @@ mod tests {
     use foca::State;
 
     use crate::cluster::member::identity::Id;
-    use crate::cluster::member::message::{Goodbye, News, Record};
+    use crate::cluster::member::message::{Goodbye, GossipRecord, News};
     use crate::cluster::member::view::{Link, MayReturn, PeerState, Reason, Status, ViewInputs};
     use ringfort_base::id::NodeId;
     use ringfort_base::limits::{GONE_AFTER, SILENCE_SUSPECT_AFTER};
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_goodbye_applies_only_to_the_incarnation_that_sent_it() {
-        let record = Record {
+        let record = GossipRecord {
             start: 4,
             seq: 2,
             goodbye: Some(Goodbye::Stop),

@@ -9,14 +9,14 @@ use crate::cluster::ring::survives::Survives;
 use ringfort_base::id::NodeId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum RingChange {
     Join(Candidate),
     Lose(NodeId),
     Weigh(NodeId, u32),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outcome {
+pub struct ChangeOutcome {
     /// Nodes that own something, before and after.
     pub nodes: [usize; 2],
     /// Copies of partitions that go to new owners.
@@ -33,14 +33,14 @@ pub fn attempt(
     layout: &Layout,
     live: &BTreeSet<NodeId>,
     numbers: &[BucketNumbers],
-    change: &Change,
-) -> Option<Outcome> {
+    change: &RingChange,
+) -> Option<ChangeOutcome> {
     let layout = &layout.when_done();
     let mut nodes = layout.nodes.clone();
     let mut live = live.clone();
 
     match change {
-        Change::Join(candidate) => {
+        RingChange::Join(candidate) => {
             let highest_id = layout
                 .nodes
                 .keys()
@@ -51,11 +51,11 @@ pub fn attempt(
             nodes.insert(new, candidate.clone());
             live.insert(new);
         }
-        Change::Lose(node) => {
+        RingChange::Lose(node) => {
             nodes.remove(node)?;
             live.remove(node);
         }
-        Change::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
+        RingChange::Weigh(node, weight) => nodes.get_mut(node)?.weight = *weight,
     }
 
     let count_owners =
@@ -66,7 +66,7 @@ pub fn attempt(
     }
 
     let preview = Plan::new(layout, nodes).preview(layout, &live, numbers);
-    Some(Outcome {
+    Some(ChangeOutcome {
         nodes: owners,
         copies: preview.moves.len(),
         before: preview.before,
@@ -78,7 +78,7 @@ pub fn attempt(
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use super::{Change, attempt};
+    use super::{RingChange, attempt};
     use crate::cluster::ring::layout::{Candidate, Layout};
     use crate::cluster::ring::numbers::BucketNumbers;
     use crate::cluster::ring::plan::Plan;
@@ -101,7 +101,7 @@ mod tests {
             &four,
             &live,
             &[BucketNumbers::default()],
-            &Change::Join(candidate()),
+            &RingChange::Join(candidate()),
         )
         .unwrap();
         assert_eq!(outcome.nodes, [4, 5]);
@@ -111,18 +111,21 @@ mod tests {
             outcome.copies
         );
         assert_eq!(
-            attempt(&four, &live, &[], &Change::Weigh(NodeId(2), 100))
+            attempt(&four, &live, &[], &RingChange::Weigh(NodeId(2), 100))
                 .unwrap()
                 .copies,
             0
         );
-        assert_eq!(attempt(&four, &live, &[], &Change::Lose(NodeId(9))), None);
+        assert_eq!(
+            attempt(&four, &live, &[], &RingChange::Lose(NodeId(9))),
+            None
+        );
         assert_eq!(
             attempt(
                 &alone,
                 &BTreeSet::from([NodeId(1)]),
                 &[],
-                &Change::Lose(NodeId(1))
+                &RingChange::Lose(NodeId(1))
             ),
             None
         );

@@ -2,9 +2,9 @@
 
 use crate::applied::Applied;
 use crate::control::members::tests::{admission, begun};
-use crate::control::members::{Admission, Change};
+use crate::control::members::{Admission, ClusterChange};
 use crate::control::tests::fixtures::{assert_stored_end, new_invite};
-use crate::control::update::{Progress, UpdateCommand};
+use crate::control::update::{MachineProgress, UpdateCommand};
 use crate::control::{Command, State};
 use crate::level::Level;
 use crate::refusal::Refused;
@@ -29,7 +29,7 @@ fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
         release: release.to_owned(),
         ..admission(1, 2)
     };
-    state.apply(Command::Cluster(Change::Admit(Box::new(admission))))
+    state.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))))
 }
 
 /// One machine that was updated from 0.5.0, and can go back.
@@ -49,7 +49,7 @@ fn updated() -> State {
     let report = UpdateCommand::Report {
         node: NodeId(1),
         of_ms: 5,
-        progress: Progress::Updated {
+        progress: MachineProgress::Updated {
             away_ms: 0,
             failed: 0,
         },
@@ -287,7 +287,7 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
 
 #[test]
 fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes() {
-    use crate::access::audit::{Attribution, Outcome, Via};
+    use crate::access::audit::{Attribution, AuditOutcome, Via};
     use crate::site::SiteCommand::FollowClock;
     use crate::sources::definition::Document;
     use crate::sources::state::{Put, SourceCommand};
@@ -332,7 +332,7 @@ fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes(
     state
         .sections
         .session_audit
-        .push(by, "signs in".to_owned(), None, Outcome::Made);
+        .push(by, "signs in".to_owned(), None, AuditOutcome::Made);
     let bytes = postcard::to_vec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 

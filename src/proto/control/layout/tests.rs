@@ -10,7 +10,7 @@ use proptest::test_runner::Config;
 use crate::applied::Applied;
 use crate::cluster::ring::transition;
 use crate::control::members::tests::{admission, begun};
-use crate::control::members::{Admission, Change, LayoutCommit, MemberState};
+use crate::control::members::{Admission, ClusterChange, LayoutCommit, MemberState};
 use crate::control::part::{Drain, Part};
 use crate::control::tests::fixtures::{new_invite, remove_node};
 use crate::control::{Command, State};
@@ -22,13 +22,13 @@ use ringfort_test_deps::rounds;
 
 mod properties;
 
-fn change(state: &mut State, change: Change) -> Result<Applied, Refused> {
+fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(change))
 }
 
 /// An order to go, whatever happened meanwhile.
-fn gone(part: Part) -> Change {
-    Change::Parting { part, seen: None }
+fn gone(part: Part) -> ClusterChange {
+    ClusterChange::Parting { part, seen: None }
 }
 
 fn join(state: &mut State) -> NodeId {
@@ -39,27 +39,27 @@ fn join(state: &mut State) -> NodeId {
 fn join_in_place_of(state: &mut State, old: Option<NodeId>) -> NodeId {
     let key = u8::try_from(state.next_node).unwrap();
     change(state, new_invite(key, old)).unwrap();
-    match change(state, Change::Admit(Box::new(admission(key, key)))) {
+    match change(state, ClusterChange::Admit(Box::new(admission(key, key)))) {
         Ok(Applied::Admitted(node)) => node,
         other => panic!("{other:?}"),
     }
 }
 
-fn commit(version: u64) -> Change {
-    Change::CommitPlan {
+fn commit(version: u64) -> ClusterChange {
+    ClusterChange::CommitPlan {
         version,
         accept_loss: BTreeSet::new(),
     }
 }
 
 /// A node's report that it has adopted the layout and is synced in all lists.
-fn full_report(state: &State, node: NodeId) -> Change {
+fn full_report(state: &State, node: NodeId) -> ClusterChange {
     let synced = state
         .layout
         .assignments()
         .flat_map(|(p, assignment)| assignment.lists().map(move |list| (p, list.since)))
         .collect();
-    Change::Report {
+    ClusterChange::Report {
         node,
         adopted: state.layout.version,
         synced,
@@ -175,7 +175,7 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
         change(&mut state, remove_node(last, true)),
         Err(Refused::LastNode(last))
     );
-    let weight = Change::Alter {
+    let weight = ClusterChange::Alter {
         node: last,
         zone: None,
         weight: Some(0),
@@ -187,7 +187,10 @@ fn a_second_node_owns_nothing_until_a_third_comes() {
 fn an_operator_may_insist_on_two() {
     let mut state = begun();
     join(&mut state);
-    assert_eq!(change(&mut state, Change::StagePlan), Ok(Applied::Changed));
+    assert_eq!(
+        change(&mut state, ClusterChange::StagePlan),
+        Ok(Applied::Changed)
+    );
     assert!(
         state.only_owner_beside(NodeId(2)).is_none(),
         "it waits for the operator"
@@ -215,7 +218,11 @@ fn an_operator_may_insist_on_two() {
 #[test]
 fn with_manual_commits_everything_waits_for_the_operator() {
     let mut state = begun();
-    change(&mut state, Change::SetLayoutCommit(LayoutCommit::Manual)).unwrap();
+    change(
+        &mut state,
+        ClusterChange::SetLayoutCommit(LayoutCommit::Manual),
+    )
+    .unwrap();
     join(&mut state);
     assert!(state.staged.is_none());
     join(&mut state);
@@ -226,10 +233,10 @@ fn with_manual_commits_everything_waits_for_the_operator() {
     assert_eq!(owners(&state), [1, 2, 3].into());
     change(&mut state, gone(Part::Leave { node: NodeId(2) })).unwrap();
     assert_eq!((states(&state)[1], owners(&state).len()), ((2, Leaving), 3));
-    change(&mut state, Change::ClearPlan).unwrap();
+    change(&mut state, ClusterChange::ClearPlan).unwrap();
     assert_eq!(states(&state)[1], (2, Member));
     assert_eq!(
-        change(&mut state, Change::ClearPlan),
+        change(&mut state, ClusterChange::ClearPlan),
         Ok(Applied::Unchanged)
     );
 }
@@ -290,7 +297,7 @@ fn where_all_old_and_all_new_owners_are_gone_another_takes_over() {
     let adopted = state.layout.version;
     change(
         &mut state,
-        Change::Report {
+        ClusterChange::Report {
             node: new,
             adopted,
             synced,
@@ -326,7 +333,11 @@ fn a_replacement_takes_the_same_places() {
         change(&mut joined, gone(Part::Replace { old, new })),
         Err(Refused::Unfit { old, new })
     );
-    change(&mut state, Change::SetLayoutCommit(LayoutCommit::Manual)).unwrap();
+    change(
+        &mut state,
+        ClusterChange::SetLayoutCommit(LayoutCommit::Manual),
+    )
+    .unwrap();
     assert_eq!(join(&mut state), new);
     change(&mut state, gone(Part::Replace { old, new })).unwrap();
     let version = state.staged.as_ref().as_ref().unwrap().version;
@@ -361,7 +372,8 @@ fn whose_place_was_given_up_before_another_came_leaves_it_to_the_others() {
     change(&mut state, new_invite(9, Some(old))).unwrap();
     change(&mut state, remove_node(old, false)).unwrap();
     finish(&mut state);
-    let Ok(Applied::Admitted(new)) = change(&mut state, Change::Admit(Box::new(admission(9, 9))))
+    let Ok(Applied::Admitted(new)) =
+        change(&mut state, ClusterChange::Admit(Box::new(admission(9, 9))))
     else {
         panic!()
     };
@@ -392,7 +404,7 @@ fn a_replacement_that_comes_in_the_middle_of_a_change_waits_for_its_end() {
 fn the_second_of_two_concurrent_leaves_is_checked_again() {
     let mut state = grown();
     let seen = Some(state.partings);
-    let leave = |node, seen| Change::Parting {
+    let leave = |node, seen| ClusterChange::Parting {
         part: Part::Leave { node: NodeId(node) },
         seen,
     };
@@ -407,7 +419,7 @@ fn the_second_of_two_concurrent_leaves_is_checked_again() {
 fn a_drain_is_noted_with_its_reason_and_ends() {
     let mut state = grown();
     let node = NodeId(2);
-    let drain = |reason: &str| Change::Drain {
+    let drain = |reason: &str| ClusterChange::Drain {
         node,
         drain: Some(Drain {
             reason: reason.into(),
@@ -433,7 +445,7 @@ fn a_drain_is_noted_with_its_reason_and_ends() {
         std::assert_matches!(change(&mut state, drain(bad)), Err(Refused::BadName(_)));
     }
     assert_eq!(
-        change(&mut state, Change::Drain { node, drain: None }),
+        change(&mut state, ClusterChange::Drain { node, drain: None }),
         Ok(Applied::Changed)
     );
     assert_eq!(
@@ -485,12 +497,12 @@ fn other_numbers_are_a_transition_once_there_are_owners_enough() {
 fn a_cluster_goes_back_to_no_earlier_generation() {
     let mut state = begun();
     assert_eq!(
-        change(&mut state, Change::Recovered { generation: 2 }),
+        change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Ok(Applied::Changed)
     );
     let refused = Refused::OldGeneration { given: 2, known: 2 };
     assert_eq!(
-        change(&mut state, Change::Recovered { generation: 2 }),
+        change(&mut state, ClusterChange::Recovered { generation: 2 }),
         Err(refused)
     );
 }

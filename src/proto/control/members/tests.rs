@@ -6,7 +6,8 @@ use crate::access::audit::Via;
 use crate::applied::Applied;
 use crate::cluster::ring::layout::Layout;
 use crate::control::members::{
-    Admission, Announcement, Change, INVITES_MAX, LayoutCommit, MemberState, REMOVED_NODES_MAX,
+    Admission, Announcement, ClusterChange, INVITES_MAX, LayoutCommit, MemberState,
+    REMOVED_NODES_MAX,
 };
 use crate::control::tests::fixtures::{new_invite, ordered, remove_node};
 use crate::control::{ClusterIdentity, Command, State};
@@ -49,7 +50,7 @@ fn admission_at(secret: u8, key: u8, at_ms: u64) -> Admission {
     }
 }
 
-fn change(state: &mut State, change: Change) -> Result<Applied, Refused> {
+fn change(state: &mut State, change: ClusterChange) -> Result<Applied, Refused> {
     let before = state.clone();
     let applied = state.apply(Command::Cluster(change.clone()));
     if matches!(applied, Err(_) | Ok(Applied::Unchanged)) {
@@ -61,7 +62,7 @@ fn change(state: &mut State, change: Change) -> Result<Applied, Refused> {
 fn invite(state: &mut State, secret: u8, made_ms: u64) -> Result<Applied, Refused> {
     change(
         state,
-        Change::Invite {
+        ClusterChange::Invite {
             hash: [secret; 32],
             made_ms,
             expires_ms: made_ms + 100,
@@ -71,7 +72,7 @@ fn invite(state: &mut State, secret: u8, made_ms: u64) -> Result<Applied, Refuse
 }
 
 fn admit(state: &mut State, admission: Admission) -> Result<Applied, Refused> {
-    change(state, Change::Admit(Box::new(admission)))
+    change(state, ClusterChange::Admit(Box::new(admission)))
 }
 
 #[test]
@@ -133,7 +134,7 @@ fn every_refused_admission_gets_the_same_error() {
     invite(&mut state, 3, 0).unwrap();
     admit(&mut state, admission(2, 2)).unwrap();
     assert_eq!(
-        change(&mut state, Change::RemoveInvite { id: 3 }),
+        change(&mut state, ClusterChange::RemoveInvite { id: 3 }),
         Ok(Applied::Removed)
     );
     let unknown = admit(&mut state, admission(9, 9));
@@ -238,7 +239,7 @@ fn an_announcement_is_validated() {
         release: "1.3.0".into(),
         name: Some("a".into()),
     };
-    let announce = |node, announcement: Announcement| Change::Announce {
+    let announce = |node, announcement: Announcement| ClusterChange::Announce {
         node: NodeId(node),
         announcement,
     };
@@ -263,7 +264,7 @@ fn an_announcement_is_validated() {
 #[test]
 fn invites_are_few_short_and_forgotten() {
     let mut state = begun();
-    let forever = Change::Invite {
+    let forever = ClusterChange::Invite {
         hash: [0; 32],
         made_ms: 0,
         expires_ms: u64::MAX,
@@ -316,21 +317,21 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
 #[test]
 fn an_admission_is_audited_as_access_and_a_report_is_not_audited() {
     let mut state = begun();
-    let mut order = |change: Change| {
+    let mut order = |change: ClusterChange| {
         let command = ordered(Via::Local, Command::Cluster(change));
         state.apply(command).unwrap()
     };
     order(new_invite(1, None));
-    order(Change::Admit(Box::new(admission(1, 4))));
-    order(Change::Admit(Box::new(admission(1, 4))));
-    order(Change::SetLayoutCommit(LayoutCommit::Manual));
-    order(Change::Report {
+    order(ClusterChange::Admit(Box::new(admission(1, 4))));
+    order(ClusterChange::Admit(Box::new(admission(1, 4))));
+    order(ClusterChange::SetLayoutCommit(LayoutCommit::Manual));
+    order(ClusterChange::Report {
         node: NodeId(1),
         adopted: 1,
         synced: vec![],
     });
-    order(Change::Lost { node: NodeId(1) });
-    order(Change::Report {
+    order(ClusterChange::Lost { node: NodeId(1) });
+    order(ClusterChange::Report {
         node: NodeId(1),
         adopted: 2,
         synced: vec![],

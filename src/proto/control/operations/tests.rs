@@ -2,7 +2,7 @@ use super::{AuditAction, Invite, IssuingAdmin, NodeId, Operations, RESTART_GAP_M
 use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution};
 use crate::control::Command;
-use crate::control::members::Change;
+use crate::control::members::ClusterChange;
 use crate::control::tests::fixtures::at_level;
 use crate::level::Level;
 use crate::release_file::{Preview, ReleaseFile};
@@ -33,7 +33,7 @@ fn with_operations(level: Level) -> State {
     let mut state = at_level(level);
 
     let maker = IssuingAdmin::current(&state, Via::Local, "ops", 0).unwrap();
-    let invite = Command::Cluster(Change::Invite {
+    let invite = Command::Cluster(ClusterChange::Invite {
         hash: INVITE.hash,
         made_ms: INVITE.made_ms,
         expires_ms: INVITE.expires_ms,

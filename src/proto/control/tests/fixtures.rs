@@ -2,7 +2,7 @@
 
 use crate::access::audit::{Attribution, Via};
 use crate::access::scope::Scope;
-use crate::control::members::Change;
+use crate::control::members::ClusterChange;
 use crate::control::members::tests::{admission, begun};
 use crate::control::part::Part;
 use crate::control::{Command, State, Token, User};
@@ -27,15 +27,15 @@ pub(crate) fn begun_at(level: Level) -> State {
 
 pub(crate) fn admit_two_nodes(state: &mut State) {
     for (secret, key) in [(1, 2), (2, 3)] {
-        let admit = Change::Admit(Box::new(admission(secret, key)));
+        let admit = ClusterChange::Admit(Box::new(admission(secret, key)));
         for change in [new_invite(secret, None), admit] {
             state.apply(Command::Cluster(change)).unwrap();
         }
     }
 }
 
-pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> Change {
-    Change::Invite {
+pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> ClusterChange {
+    ClusterChange::Invite {
         hash: [secret; 32],
         made_ms: 0,
         expires_ms: 100,
@@ -43,9 +43,9 @@ pub(crate) fn new_invite(secret: u8, replaces: Option<NodeId>) -> Change {
     }
 }
 
-pub(crate) fn remove_node(node: NodeId, accept_loss: bool) -> Change {
+pub(crate) fn remove_node(node: NodeId, accept_loss: bool) -> ClusterChange {
     let part = Part::Remove { node, accept_loss };
-    Change::Parting { part, seen: None }
+    ClusterChange::Parting { part, seen: None }
 }
 
 pub(crate) fn of_kind(kind: Kind) -> Definition {

@@ -97,7 +97,7 @@ fn an_updated_cluster_enforces_pins_once_no_member_lacks_one() {
     let mut state = three(2);
     assert!(accepts(&state, 3, 3, &[]));
     assert!(!accepts(&state, 2, 9, &[]));
-    assert!(state.check_step(Step::Prepare).is_err());
+    assert!(state.check_step(TrustStep::Prepare).is_err());
     assert!(!state.needs_pin_of(NodeId(1)));
     remove_third(&mut state);
     assert!(state.needs_pin_of(NodeId(1)));
@@ -127,7 +127,7 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
             assert!(next.apply(Command::Trust(command)).is_ok() || next == state);
             open.push((next, files));
         };
-        for (step, new) in Step::ALL
+        for (step, new) in TrustStep::ALL
             .into_iter()
             .flat_map(|step| [(step, 1), (step, 2)])
         {
@@ -148,10 +148,10 @@ fn in_every_order_of_steps_each_member_trusts_what_the_others_show() {
         for (at, (shown, other)) in files.into_iter().enumerate() {
             let mut files = files;
             files[at] = match step {
-                Step::Prepare => (shown, Some(authority[0])),
-                Step::Switch if shown == authority[0] => (shown, other),
-                Step::Switch => (authority[0], Some(shown)),
-                Step::Finish | Step::Cancel => (shown, None),
+                TrustStep::Prepare => (shown, Some(authority[0])),
+                TrustStep::Switch if shown == authority[0] => (shown, other),
+                TrustStep::Switch => (authority[0], Some(shown)),
+                TrustStep::Finish | TrustStep::Cancel => (shown, None),
             };
             then(
                 TrustCommand::Done {
@@ -172,12 +172,12 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
     let sha = "07".repeat(32);
     let begin = Command::Trust(TrustCommand::Begin {
         authority: [7; 32],
-        step: Step::Prepare,
+        step: TrustStep::Prepare,
     });
     let done = Command::Trust(TrustCommand::Done {
         node: NodeId(2),
         authority: [7; 32],
-        step: Step::Prepare,
+        step: TrustStep::Prepare,
     });
     assert_eq!(
         [&pin(1), &begin, &done].map(hex),
@@ -187,7 +187,7 @@ fn golden_bytes_of_trust_and_of_a_sinks_authorization() {
             format!("240202{sha}00")
         ]
     );
-    assert_eq!(postcard::to_vec(&Step::ALL).unwrap(), [0, 1, 2, 3]);
+    assert_eq!(postcard::to_vec(&TrustStep::ALL).unwrap(), [0, 1, 2, 3]);
     let secret = Secret::new("a".to_owned());
     let put = SinkCommand::PutAuthorized {
         name: "s".to_owned(),

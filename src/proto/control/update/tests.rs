@@ -7,9 +7,11 @@ use crate::access::audit::Attribution;
 use crate::access::audit::record::AuditAction;
 use crate::applied::Applied;
 use crate::control::members::tests::begun;
-use crate::control::members::{Announcement, Change};
+use crate::control::members::{Announcement, ClusterChange};
 use crate::control::tests::fixtures::{admit_two_nodes, begun_at};
-use crate::control::update::{Action, CRASH_LOOP, Local, Progress, Stage, Update, UpdateCommand};
+use crate::control::update::{
+    Action, CRASH_LOOP, Local, MachineProgress, Stage, Update, UpdateCommand,
+};
 use crate::control::{Command, State};
 use crate::level::Level;
 use crate::refusal::Refused;
@@ -86,7 +88,7 @@ impl Site {
                 name: None,
             };
             self.state
-                .apply(Command::Cluster(Change::Announce {
+                .apply(Command::Cluster(ClusterChange::Announce {
                     node: *node,
                     announcement,
                 }))
@@ -105,7 +107,7 @@ impl Site {
         else {
             return;
         };
-        let away = |of: &NodeId| matches!(rollout.machines.get(of), Some(Progress::Away));
+        let away = |of: &NodeId| matches!(rollout.machines.get(of), Some(MachineProgress::Away));
         let others_are_well = self.down.is_empty()
             && !self
                 .machines
@@ -132,7 +134,9 @@ impl Site {
             Action::Fetch => machine.has.push(rollout.release.clone()),
             // Refused where another one was faster.
             Action::Report(progress) => {
-                machine.refused.take_if(|_| progress == Progress::Ready);
+                machine
+                    .refused
+                    .take_if(|_| progress == MachineProgress::Ready);
                 drop(apply(
                     &mut self.state,
                     UpdateCommand::Report {
@@ -157,9 +161,10 @@ impl Site {
             .rollout
             .iter()
             .flat_map(|rollout| rollout.machines.values());
-        self.away_at_most = self
-            .away_at_most
-            .max(away.filter(|progress| **progress == Progress::Away).count());
+        self.away_at_most = self.away_at_most.max(
+            away.filter(|progress| **progress == MachineProgress::Away)
+                .count(),
+        );
     }
 
     /// In an order that this number draws, with a machine that loses power in between.
@@ -326,7 +331,7 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
             rollout
                 .machines
                 .values()
-                .all(|progress| matches!(progress, Progress::Failed { .. }))
+                .all(|progress| matches!(progress, MachineProgress::Failed { .. }))
         );
         apply(&mut site.state, UpdateCommand::Resume).unwrap();
         site.run(draw);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Candidate, Change, Present, VOTER_LOST_MS, is_majority, may_remove, next_change};
+use super::{Candidate, Present, VOTER_LOST_MS, VoterChange, is_majority, may_remove, next_change};
 use crate::control::State;
 use ringfort_base::id::NodeId;
 
@@ -37,12 +37,12 @@ fn down(nodes: &[(u64, u64)]) -> BTreeMap<NodeId, u64> {
         .collect()
 }
 
-fn set(voters: &[u64]) -> Option<Change> {
-    Some(Change::SetVoters(ids(voters)))
+fn set(voters: &[u64]) -> Option<VoterChange> {
+    Some(VoterChange::SetVoters(ids(voters)))
 }
 
 /// The next change of node 1 as the leader, while no member is down.
-fn all_up(members: &BTreeMap<NodeId, Candidate>, present: &Present) -> Option<Change> {
+fn all_up(members: &BTreeMap<NodeId, Candidate>, present: &Present) -> Option<VoterChange> {
     next_change(members, &down(&[]), present, NodeId(1))
 }
 
@@ -51,7 +51,7 @@ const FOUR: [(u64, &str); 4] = [(1, "a"), (2, "a"), (3, "b"), (4, "c")];
 #[test]
 fn a_second_member_learns_and_with_the_third_all_vote_at_once() {
     let two = members(&FOUR[..2]);
-    let add = |node| Some(Change::AddLearner(NodeId(node)));
+    let add = |node| Some(VoterChange::AddLearner(NodeId(node)));
     assert_eq!(all_up(&two, &present(&[1], &[])), add(2));
     assert_eq!(all_up(&two, &present(&[1], &[2])), None);
     let three = members(&FOUR[..3]);
@@ -108,7 +108,7 @@ fn a_voter_is_replaced_when_it_is_down_for_long_or_goes() {
     assert_eq!(all_up(&leaving, &three), set(&[1, 3, 4]));
     let removed = members(&[(1, "a"), (3, "b"), (4, "c")]);
     assert_eq!(all_up(&removed, &three), set(&[1, 3, 4]));
-    let remove = Some(Change::Remove(NodeId(2)));
+    let remove = Some(VoterChange::Remove(NodeId(2)));
     assert_eq!(all_up(&removed, &present(&[1, 3, 4], &[2])), remove);
 }
 
@@ -137,7 +137,7 @@ fn with_two_members_left_the_leader_votes_alone() {
     );
     assert_eq!(
         next_change(&two, &down(&[]), &present(&[3], &[1, 2]), NodeId(3)),
-        Some(Change::Remove(NodeId(1)))
+        Some(VoterChange::Remove(NodeId(1)))
     );
 }
 
@@ -189,7 +189,7 @@ fn a_removed_voter_loses_its_vote_also_without_a_successor() {
     assert_eq!(next(present(&[1, 2, 3], &[4]), down(&[(4, 1)])), set(&[2]));
     assert_eq!(
         next(present(&[2], &[1, 3, 4]), down(&[(4, 1)])),
-        Some(Change::Remove(NodeId(3)))
+        Some(VoterChange::Remove(NodeId(3)))
     );
     assert_eq!(next(present(&[2], &[1, 4]), down(&[])), set(&[1, 2, 4]));
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 
-use super::patch::{self, Change, DEPTH_MAX, Fault, NAME_BYTES_MAX, Patch};
+use super::patch::{self, DEPTH_MAX, Fault, FieldChange, NAME_BYTES_MAX, Patch};
 use super::record::{Field, Item, Part, Shape, elements_of};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
@@ -175,7 +175,7 @@ impl Field {
         &mut self,
         path: &[String],
         depth: usize,
-        change: &Change,
+        change: &FieldChange,
         write: &Write<'_>,
     ) -> Result<(), Fault> {
         let Some((name, rest)) = path.split_first() else {
@@ -198,18 +198,23 @@ impl Field {
         Ok(())
     }
 
-    fn change(&mut self, change: &Change, depth: usize, write: &Write<'_>) -> Result<(), Fault> {
+    fn change(
+        &mut self,
+        change: &FieldChange,
+        depth: usize,
+        write: &Write<'_>,
+    ) -> Result<(), Fault> {
         match change {
-            Change::Add {
+            FieldChange::Add {
                 amount,
                 least,
                 most,
             } => return self.add(*amount, (*least, *most), write),
-            Change::Set(json) => return self.set(json, depth, write),
-            Change::Remove => self.clear(write),
-            Change::Enter if self.shape() == Some(Shape::Map) => {}
-            Change::Enter => return self.set("{}", depth, write),
-            Change::Put(elements) => {
+            FieldChange::Set(json) => return self.set(json, depth, write),
+            FieldChange::Remove => self.clear(write),
+            FieldChange::Enter if self.shape() == Some(Shape::Map) => {}
+            FieldChange::Enter => return self.set("{}", depth, write),
+            FieldChange::Put(elements) => {
                 self.require_shape(Shape::Set, Fault::NoSet, write)?;
                 let all: BTreeSet<&String> = elements.iter().collect();
                 self.items.retain(
@@ -220,8 +225,8 @@ impl Field {
                 }
                 self.keep_as_empty("[]", write);
             }
-            Change::Take(_) if !self.exists() => {}
-            Change::Take(elements) => {
+            FieldChange::Take(_) if !self.exists() => {}
+            FieldChange::Take(elements) => {
                 self.require_shape(Shape::Set, Fault::NoSet, write)?;
                 self.take(&elements.iter().map(String::as_str).collect(), write);
                 self.keep_as_empty("[]", write);

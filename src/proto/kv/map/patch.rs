@@ -17,7 +17,7 @@ const OPERATORS: [&str; 6] = ["add", "least", "most", "put", "remove", "set"];
 
 /// Sent between nodes: variants are appended, never reordered. All texts are JSON without spaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+pub enum FieldChange {
     Add {
         amount: i64,
         least: Option<i64>,
@@ -34,7 +34,7 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Patch {
     /// Each change with the path of its field. They apply in order, all or none.
-    pub edits: Vec<(Vec<String>, Change)>,
+    pub edits: Vec<(Vec<String>, FieldChange)>,
     /// The time to live, counted from the write.
     pub ttl_ms: Option<u64>,
 }
@@ -193,7 +193,7 @@ fn elements(operator: &'static str, list: &RawValue) -> Result<Vec<String>, Oper
 }
 
 /// The changes of one object of operations.
-fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, OperationError> {
+fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<FieldChange>, OperationError> {
     let number = |operator: &'static str| {
         let parsed = operators
             .get(operator)
@@ -211,26 +211,28 @@ fn changes(operators: &BTreeMap<String, &RawValue>) -> Result<Vec<Change>, Opera
         operators.get("set"),
         operators.get("remove"),
     ) {
-        (Some(amount), ..) if has_only(&["add", "least", "most"]) => Ok(vec![Change::Add {
+        (Some(amount), ..) if has_only(&["add", "least", "most"]) => Ok(vec![FieldChange::Add {
             amount,
             least: number("least")?,
             most: number("most")?,
         }]),
-        (_, Some(json), _) if operators.len() == 1 => Ok(vec![Change::Set(json.get().to_owned())]),
+        (_, Some(json), _) if operators.len() == 1 => {
+            Ok(vec![FieldChange::Set(json.get().to_owned())])
+        }
         (.., Some(json)) if operators.len() == 1 && json.get() == "true" => {
-            Ok(vec![Change::Remove])
+            Ok(vec![FieldChange::Remove])
         }
         (.., take) if has_only(&["put", "remove"]) => {
             let take = take.map(|list| {
                 elements("remove", list)
-                    .map(Change::Take)
+                    .map(FieldChange::Take)
                     .map_err(|error| OperationError::Remove(Box::new(error)))
             });
             take.into_iter()
                 .chain(
                     operators
                         .get("put")
-                        .map(|list| elements("put", list).map(Change::Put)),
+                        .map(|list| elements("put", list).map(FieldChange::Put)),
                 )
                 .collect()
         }
@@ -281,7 +283,7 @@ impl Patch {
     pub fn has_bound(&self) -> bool {
         self.edits
             .iter()
-            .any(|(_, change)| matches!(change, Change::Add { least, most, .. } if least.or(*most).is_some()))
+            .any(|(_, change)| matches!(change, FieldChange::Add { least, most, .. } if least.or(*most).is_some()))
     }
 
     /// Parses a JSON merge patch. The error names the field.
@@ -296,18 +298,18 @@ impl Patch {
             let path = [parent, &[name]].concat();
             let json = value.get();
             if json.starts_with('{') {
-                self.push(path.clone(), Change::Enter)?;
+                self.push(path.clone(), FieldChange::Enter)?;
                 self.read_merge_patch(&path, json)?;
             } else if json == "null" {
-                self.push(path, Change::Remove)?;
+                self.push(path, FieldChange::Remove)?;
             } else {
-                self.push(path, Change::Set(json.to_owned()))?;
+                self.push(path, FieldChange::Set(json.to_owned()))?;
             }
         }
         Ok(())
     }
 
-    fn push(&mut self, path: Vec<String>, change: Change) -> Result<(), PatchError> {
+    fn push(&mut self, path: Vec<String>, change: FieldChange) -> Result<(), PatchError> {
         if path.len() > DEPTH_MAX || path.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(PatchError::TooDeep { path });
         }

@@ -95,9 +95,9 @@ impl Owner {
             memory: memory(0),
         };
         match apply::apply(Some(&self.object), update, mint) {
-            Outcome::Applied { object, .. } => self.object = object,
-            Outcome::Duplicate { .. } => {}
-            Outcome::Refused(refusal) => return Err(refusal),
+            ApplyOutcome::Applied { object, .. } => self.object = object,
+            ApplyOutcome::Duplicate { .. } => {}
+            ApplyOutcome::Refused(refusal) => return Err(refusal),
         }
         Ok(())
     }

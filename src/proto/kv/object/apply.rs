@@ -24,7 +24,7 @@ const RETRY_WINDOW_MS: u64 = 30_000;
 
 /// The result of [`apply`]. Only `Applied` changes the object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ApplyOutcome {
     Applied {
         object: Object,
         /// The context for a client that wants to replace what it just wrote.
@@ -74,7 +74,7 @@ pub enum Refusal {
 
 /// Applies `update` to the object of a key. `mint` supplies the dot and the time of the new
 /// version.
-pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome {
+pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> ApplyOutcome {
     let empty = Object::default();
     let old = old.unwrap_or(&empty);
     if update.kind == Kind::Map {
@@ -91,7 +91,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     }
 
     if let Some(refusal) = refusal_of(old, update, mint) {
-        return Outcome::Refused(refusal);
+        return ApplyOutcome::Refused(refusal);
     }
     let dot = Dot {
         actor: mint.actor,
@@ -105,7 +105,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
 
     let mut siblings = kept(old, update.kind, &read);
     if siblings.len() >= SIBLINGS_MAX {
-        return Outcome::Refused(Refusal::TooManySiblings);
+        return ApplyOutcome::Refused(Refusal::TooManySiblings);
     }
 
     // A push would reserve room for four, and an import has a hundred thousand objects in memory.
@@ -133,7 +133,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
         mint.memory,
         seen_op(update, dot, stamp, digest, &client_context),
     );
-    Outcome::Applied {
+    ApplyOutcome::Applied {
         object: Object {
             context,
             siblings,
@@ -202,16 +202,16 @@ pub fn may_remint_repeat(old: &Object, update: &Update, minted: Dot) -> bool {
     !update.keyed && old.has(minted)
 }
 
-fn repeated_outcome(seen: &SeenOp, digest: u64) -> Outcome {
+fn repeated_outcome(seen: &SeenOp, digest: u64) -> ApplyOutcome {
     if seen.digest != digest {
-        return Outcome::Refused(Refusal::OpReused);
+        return ApplyOutcome::Refused(Refusal::OpReused);
     }
     let own_write_only = || {
         let mut context = Context::new();
         context.add(seen.dot);
         context
     };
-    Outcome::Duplicate {
+    ApplyOutcome::Duplicate {
         context: seen.answer.clone().unwrap_or_else(own_write_only),
         stamp: seen.stamp,
     }

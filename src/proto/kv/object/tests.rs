@@ -6,7 +6,7 @@ use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context};
 use crate::kv::fixtures::memory;
 use crate::kv::key::{IndexKey, Key};
-use crate::kv::object::apply::{Outcome, Refusal, apply, remint};
+use crate::kv::object::apply::{ApplyOutcome, Refusal, apply, remint};
 use crate::kv::object::merge::{KEYED_OPS_MAX, KEYED_OPS_MERGED_MAX, merge};
 use crate::kv::object::{
     Action, Basis, Condition, Content, Memory, NewVersion, Object, Stamp, Update,
@@ -63,10 +63,10 @@ fn stamped(stamp_ms: u64, mint: NewVersion) -> NewVersion {
 
 fn applied(old: Option<&Object>, update: &Update, mint: NewVersion) -> (Object, Context) {
     match apply(old, update, mint) {
-        Outcome::Applied {
+        ApplyOutcome::Applied {
             object, context, ..
         } => (object, context),
-        other @ (Outcome::Duplicate { .. } | Outcome::Refused(_)) => {
+        other @ (ApplyOutcome::Duplicate { .. } | ApplyOutcome::Refused(_)) => {
             panic!("not applied: {other:?}")
         }
     }
@@ -125,7 +125,7 @@ fn writes_that_never_repeat_leave_no_id_and_push_out_none() {
     assert_eq!(object.ops.len(), 1);
     std::assert_matches!(
         apply(Some(&object), &forwarded, mint(1, 100)),
-        Outcome::Duplicate { .. }
+        ApplyOutcome::Duplicate { .. }
     );
     let other = put(Kind::Lww, "other", 100);
     for mut kept in [
@@ -220,7 +220,7 @@ fn an_lww_write_is_minted_again_also_where_another_has_replaced_it() {
     assert_eq!(texts(&again), ["a"]);
     assert!(stamp > above);
     assert!(context.covers(two.siblings[0].dot));
-    std::assert_matches!(apply(Some(&again), &first, mint(1, 3)), Outcome::Duplicate { stamp: then, .. } if then == stamp);
+    std::assert_matches!(apply(Some(&again), &first, mint(1, 3)), ApplyOutcome::Duplicate { stamp: then, .. } if then == stamp);
 }
 
 #[test]
@@ -257,13 +257,16 @@ fn an_expired_value_is_not_there() {
     };
     assert_eq!(
         apply(Some(&object), &absent, early),
-        Outcome::Refused(Refusal::ConditionFailed)
+        ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     let late = NewVersion {
         now_ms: 1051,
         ..mint(1, 2)
     };
-    std::assert_matches!(apply(Some(&object), &absent, late), Outcome::Applied { .. });
+    std::assert_matches!(
+        apply(Some(&object), &absent, late),
+        ApplyOutcome::Applied { .. }
+    );
 }
 
 #[test]
@@ -275,23 +278,23 @@ fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
     };
     std::assert_matches!(
         apply(Some(&one), &when(one.etag(1)), mint(1, 2)),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
     std::assert_matches!(
         apply(Some(&one), &when("*".into()), mint(1, 2)),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
     assert_eq!(
         apply(None, &when("*".into()), mint(1, 2)),
-        Outcome::Refused(Refusal::ConditionFailed)
+        ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     assert_eq!(
         apply(Some(&one), &when("\"x\"".into()), mint(1, 2)),
-        Outcome::Refused(Refusal::ConditionFailed)
+        ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     assert_eq!(
         apply(None, &when(one.etag(1)), mint(1, 2)),
-        Outcome::Refused(Refusal::ConditionFailed)
+        ApplyOutcome::Refused(Refusal::ConditionFailed)
     );
     let lww = Update {
         condition: Condition::Absent,
@@ -299,7 +302,7 @@ fn conditions_hold_or_refuse_and_an_lww_bucket_takes_none() {
     };
     assert_eq!(
         apply(None, &lww, mint(1, 2)),
-        Outcome::Refused(Refusal::ConditionOnLww)
+        ApplyOutcome::Refused(Refusal::ConditionOnLww)
     );
 }
 
@@ -314,11 +317,11 @@ fn an_operation_is_applied_once_and_answers_twice_the_same() {
     };
     let (two, _) = applied(Some(&one), &over, mint(1, 2));
     let again = apply(Some(&two), &keyed, mint(1, 3));
-    std::assert_matches!(again, Outcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
+    std::assert_matches!(again, ApplyOutcome::Duplicate { context: ref then, .. } if *then == context, "{again:?}");
     let other = keyed_put(Kind::Siblings, "c", 1);
     assert_eq!(
         apply(Some(&two), &other, mint(1, 3)),
-        Outcome::Refused(Refusal::OpReused)
+        ApplyOutcome::Refused(Refusal::OpReused)
     );
     let later = NewVersion {
         memory: memory(1_000_000),
@@ -326,7 +329,7 @@ fn an_operation_is_applied_once_and_answers_twice_the_same() {
     };
     std::assert_matches!(
         apply(Some(&two), &other, later),
-        Outcome::Applied { .. },
+        ApplyOutcome::Applied { .. },
         "forgotten after its time"
     );
 }
@@ -345,13 +348,13 @@ fn siblings_and_remembered_operations_are_bounded() {
     let more = put(Kind::Siblings, "x", 99);
     assert_eq!(
         apply(Some(&object), &more, mint(1, 65)),
-        Outcome::Refused(Refusal::TooManySiblings)
+        ApplyOutcome::Refused(Refusal::TooManySiblings)
     );
     assert_eq!(object.ops.len(), RANDOM_OPS_MAX);
 }
 
 /// Write `number` of a device with idempotency keys, sent at this time.
-fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
+fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> ApplyOutcome {
     let op_until_ms = Some(now_ms + 600_000);
     let update = Update {
         keyed: true,
@@ -382,7 +385,7 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
         let mut replica = Object::default();
         for number in 1..700 {
             let now_ms = number * every_ms;
-            let Outcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms)
+            let ApplyOutcome::Applied { object, .. } = keyed_at(&coordinator, kind, number, now_ms)
             else {
                 panic!("write {number} of one every {every_ms} ms");
             };
@@ -397,7 +400,7 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
                     number.saturating_sub(retry_after).max(1),
                     now_ms,
                 );
-                std::assert_matches!(retry, Outcome::Duplicate { .. }, "at write {number}");
+                std::assert_matches!(retry, ApplyOutcome::Duplicate { .. }, "at write {number}");
             }
         }
     }
@@ -407,22 +410,23 @@ fn a_steady_writer_is_never_refused_and_its_retries_are_done_once_on_every_repli
 fn a_burst_is_refused_before_it_pushes_out_a_young_idempotency_key() {
     let mut stored = Object::default();
     for number in 1..=64 {
-        let Outcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number) else {
+        let ApplyOutcome::Applied { object, .. } = keyed_at(&stored, Kind::Lww, number, number)
+        else {
             panic!("{number}")
         };
         stored = object;
     }
     assert_eq!(
         keyed_at(&stored, Kind::Lww, 65, 30_001),
-        Outcome::Refused(Refusal::TooManyOps)
+        ApplyOutcome::Refused(Refusal::TooManyOps)
     );
     std::assert_matches!(
         keyed_at(&stored, Kind::Lww, 1, 30_001),
-        Outcome::Duplicate { .. }
+        ApplyOutcome::Duplicate { .. }
     );
     std::assert_matches!(
         keyed_at(&stored, Kind::Lww, 65, 30_002),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
 }
 
@@ -446,11 +450,11 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     };
     std::assert_matches!(
         apply(Some(&object), &keyed(7), begun),
-        Outcome::Duplicate { .. }
+        ApplyOutcome::Duplicate { .. }
     );
     std::assert_matches!(
         apply(Some(&object), &keyed(99), begun),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
     let later = NewVersion {
         memory: memory(9_000_000),
@@ -458,7 +462,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     };
     std::assert_matches!(
         apply(Some(&object), &keyed(7), later),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
     // Noted while the clock was far ahead: nothing is remembered for so long.
     let behind = NewVersion {
@@ -467,7 +471,7 @@ fn what_an_earlier_life_noted_is_not_applied_again_and_counts_towards_no_limit()
     };
     std::assert_matches!(
         apply(Some(&object), &keyed(99), behind),
-        Outcome::Applied { .. }
+        ApplyOutcome::Applied { .. }
     );
 }
 
@@ -520,7 +524,7 @@ proptest! {
             let basis = if step == 3 { Basis::Current } else { Basis::Read(Some(read.get(&contexts).clone())) };
             let action = if step == 0 { Action::Delete } else { put(kind, &counter.to_string(), 0).action };
             let update = Update { basis: basis.clone(), action, ..put(kind, "", counter.into()) };
-            let Outcome::Applied { object: next, context, .. } = apply(Some(&object), &update, mint(1, counter)) else {
+            let ApplyOutcome::Applied { object: next, context, .. } = apply(Some(&object), &update, mint(1, counter)) else {
                 continue;
             };
             let dots: Vec<_> = next.siblings.iter().map(|sibling| sibling.dot).collect();

@@ -40,7 +40,7 @@ pub enum Input {
     Object(Option<Arc<Object>>),
     /// The owner has merged the write-back durably.
     Held {
-        /// The round of the [`Effect::WriteBack`].
+        /// The round of the [`ReadEffect::WriteBack`].
         round: u32,
     },
     /// The owner did nothing, because the read has an older epoch. The read must restart under the
@@ -51,7 +51,7 @@ pub enum Input {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub enum ReadEffect {
     AskObject {
         to: NodeId,
     },
@@ -133,7 +133,7 @@ pub struct Read {
     has_responded: bool,
     /// When the read closes, once it has answered.
     open_until_ms: u64,
-    effects: VecDeque<Effect>,
+    effects: VecDeque<ReadEffect>,
 }
 
 impl Read {
@@ -205,7 +205,8 @@ impl Read {
             .skip(self.owners_requested)
             .filter(|owner| !owner.is_object_requested)
         {
-            self.effects.push_back(Effect::AskDigest { to: owner.id });
+            self.effects
+                .push_back(ReadEffect::AskDigest { to: owner.id });
         }
         self.owners_requested = self.owners_requested.max(count);
     }
@@ -218,7 +219,8 @@ impl Read {
         });
         let Some(owner) = next else { return false };
         owner.is_object_requested = true;
-        self.effects.push_back(Effect::AskObject { to: owner.id });
+        self.effects
+            .push_back(ReadEffect::AskObject { to: owner.id });
         true
     }
 
@@ -245,7 +247,7 @@ impl Read {
             Input::Stale => {
                 self.has_responded = true;
                 self.effects.clear();
-                return self.effects.push_back(Effect::Refresh);
+                return self.effects.push_back(ReadEffect::Refresh);
             }
             Input::Refused => {
                 if !self.has_responded {
@@ -364,7 +366,8 @@ impl Read {
                 missing = true;
                 if !owner.is_object_requested {
                     owner.is_object_requested = true;
-                    self.effects.push_back(Effect::AskObject { to: owner.id });
+                    self.effects
+                        .push_back(ReadEffect::AskObject { to: owner.id });
                 }
             }
         }
@@ -406,7 +409,7 @@ impl Read {
                 && is_target(owner)
             {
                 owner.written_back = Some(merged.context.clone());
-                self.effects.push_back(Effect::WriteBack {
+                self.effects.push_back(ReadEffect::WriteBack {
                     to: owner.id,
                     object: Arc::clone(merged),
                     round: self.round,
@@ -425,10 +428,10 @@ impl Read {
     fn respond(&mut self, answer: Answer, now_ms: u64) {
         self.has_responded = true;
         self.open_until_ms = now_ms + LINGER_MS;
-        self.effects.push_back(Effect::Answer(answer));
+        self.effects.push_back(ReadEffect::Answer(answer));
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect> {
+    pub fn poll_effect(&mut self) -> Option<ReadEffect> {
         self.effects.pop_front()
     }
 

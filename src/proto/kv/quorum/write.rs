@@ -62,7 +62,7 @@ impl ReadFirst {
 pub enum Input {
     /// The owner has merged the write durably.
     Held {
-        /// The round of the [`Effect::Send`], or [`Write::round`] for the local journal.
+        /// The round of the [`WriteEffect::Send`], or [`Write::round`] for the local journal.
         round: u32,
         /// The owner's winner after the merge, in an `lww` bucket.
         top: Option<(Stamp, Dot)>,
@@ -75,7 +75,7 @@ pub enum Input {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
+pub enum WriteEffect {
     Send {
         to: NodeId,
         /// The whole object with the write in it.
@@ -139,7 +139,7 @@ pub struct Write {
     has_responded: bool,
     waiting_since_ms: u64,
     deadline_ms: u64,
-    effects: VecDeque<Effect>,
+    effects: VecDeque<WriteEffect>,
 }
 
 impl Write {
@@ -186,7 +186,7 @@ impl Write {
             .filter(|owner| !held.contains(owner))
             .collect();
         for to in self.pending.iter().filter(|to| **to != self.me) {
-            self.effects.push_back(Effect::Send {
+            self.effects.push_back(WriteEffect::Send {
                 to: *to,
                 object: Arc::clone(&self.object),
                 round: self.round,
@@ -248,7 +248,7 @@ impl Write {
         if self.pending.contains(&owner) {
             self.pending.retain(|pending| *pending != owner);
             if owner != self.me {
-                self.effects.push_back(Effect::Hint { to: owner });
+                self.effects.push_back(WriteEffect::Hint { to: owner });
                 if Mutant::CountAHint.is_on() {
                     self.held.push(owner);
                 }
@@ -278,11 +278,11 @@ impl Write {
             && self.rules.iter().all(|rule| rule.is_met(&responders, 0))
         {
             self.above = None;
-            return self.effects.push_back(Effect::Remint { above });
+            return self.effects.push_back(WriteEffect::Remint { above });
         }
 
         if std::mem::take(&mut self.stale) {
-            return self.effects.push_back(Effect::Refresh);
+            return self.effects.push_back(WriteEffect::Refresh);
         }
         // The write waits only for an answer, or for the newer rules under which an owner that is
         // ahead will take it.
@@ -297,9 +297,9 @@ impl Write {
         self.has_responded = true;
         // These owners will not be asked again in the next epoch.
         for to in std::mem::take(&mut self.refused_as_stale) {
-            self.effects.push_back(Effect::Hint { to });
+            self.effects.push_back(WriteEffect::Hint { to });
         }
-        self.effects.push_back(Effect::Answer(answer));
+        self.effects.push_back(WriteEffect::Answer(answer));
     }
 
     /// Sends the write after it was minted again. Earlier acks stop counting.
@@ -348,7 +348,7 @@ impl Write {
         &self.object
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect> {
+    pub fn poll_effect(&mut self) -> Option<WriteEffect> {
         self.effects.pop_front()
     }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Depth, Entry, Partitions, Row, RowMerger, Step, TooFew, UnexpectedRows, Way, plan};
+use super::{
+    Depth, KeyedObject, Partitions, RowMerger, RowsStep, TooFew, UnexpectedRows, Way, WireRow, plan,
+};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::fixtures::dot;
@@ -45,8 +47,8 @@ fn place(key: &str) -> IndexKey {
 }
 
 /// A row as it comes from a node.
-fn row(key: &str, object: Object, kind: Kind) -> Entry {
-    Row::of(&Entry::brief(place(key), object, kind), Depth::Brief)
+fn row(key: &str, object: Object, kind: Kind) -> KeyedObject {
+    WireRow::of(&KeyedObject::brief(place(key), object, kind), Depth::Brief)
         .open(BUCKET)
         .unwrap()
 }
@@ -56,17 +58,17 @@ fn both() -> BTreeMap<NodeId, Partitions> {
 }
 
 /// Everything that a merging says, live, while nobody has to be asked.
-fn emitted(merging: &mut RowMerger) -> (Vec<(String, u64)>, Step) {
+fn emitted(merging: &mut RowMerger) -> (Vec<(String, u64)>, RowsStep) {
     let mut keys = Vec::new();
     loop {
         match merging.step() {
-            Step::Entry(entry) => {
+            RowsStep::Entry(entry) => {
                 let live = entry
                     .live(NOW)
                     .map(|(size, _)| (String::from_utf8(entry.key().to_vec()).unwrap(), size));
                 keys.extend(live);
             }
-            end @ (Step::NeedsRows | Step::End) => return (keys, end),
+            end @ (RowsStep::NeedsRows | RowsStep::End) => return (keys, end),
         }
     }
 }
@@ -87,7 +89,7 @@ fn merged(
         merging.take(node, rows, false).unwrap();
     }
     let (keys, end) = emitted(&mut merging);
-    assert_eq!(end, Step::End);
+    assert_eq!(end, RowsStep::End);
     keys
 }
 
@@ -163,7 +165,7 @@ fn values_that_nobody_replaced_count_together_and_expired_ones_not_at_all() {
 fn a_key_waits_until_everybody_is_past_it() {
     let mut merging = RowMerger::new(both(), Way::Forward, Kind::Lww, b"");
     let of = |key, counter, bytes| row(key, after_write(counter, bytes), Kind::Lww);
-    assert_eq!(merging.step(), Step::NeedsRows);
+    assert_eq!(merging.step(), RowsStep::NeedsRows);
     assert_eq!(
         merging
             .wanted()
@@ -177,7 +179,7 @@ fn a_key_waits_until_everybody_is_past_it() {
     merging.take(B, vec![of("a", 4, 0)], true).unwrap();
     assert_eq!(
         emitted(&mut merging),
-        (Vec::new(), Step::NeedsRows),
+        (Vec::new(), RowsStep::NeedsRows),
         "B may know that `b` was deleted"
     );
     let wanted: Vec<_> = merging
@@ -186,15 +188,15 @@ fn a_key_waits_until_everybody_is_past_it() {
         .collect();
     assert_eq!(wanted, [(B, b"a".to_vec())]);
     merging.take(B, vec![of("b", 5, 0)], true).unwrap();
-    assert_eq!(emitted(&mut merging), (Vec::new(), Step::NeedsRows));
+    assert_eq!(emitted(&mut merging), (Vec::new(), RowsStep::NeedsRows));
     merging.take(B, Vec::new(), false).unwrap();
-    assert_eq!(emitted(&mut merging), (named(&[("c", 3)]), Step::End));
+    assert_eq!(emitted(&mut merging), (named(&[("c", 3)]), RowsStep::End));
 }
 
 #[test]
 fn rows_out_of_order_of_other_partitions_or_without_an_end_are_refused() {
     let of = |key| row(key, after_write(1, 1), Kind::Lww);
-    let refused = |way, rows: Vec<Entry>, more| {
+    let refused = |way, rows: Vec<KeyedObject>, more| {
         let mut merging = RowMerger::new(both(), way, Kind::Lww, b"b");
         let refused = merging.take(A, rows, more) == Err(UnexpectedRows);
         assert_eq!(
@@ -311,20 +313,23 @@ fn a_row_has_the_requested_detail_and_its_weight_is_enough() {
         object.context.add_run(sibling.dot);
         object.siblings.push(sibling);
     }
-    let whole = Entry::whole(place("k"), object.clone());
+    let whole = KeyedObject::whole(place("k"), object.clone());
     assert_eq!(
-        Row::of(&whole, Depth::Whole).open(BUCKET).unwrap().object,
+        WireRow::of(&whole, Depth::Whole)
+            .open(BUCKET)
+            .unwrap()
+            .object,
         object
     );
     assert_eq!(
-        Row::of(&whole, Depth::Whole).open(BucketId(8)),
+        WireRow::of(&whole, Depth::Whole).open(BucketId(8)),
         None,
         "sealed for its place"
     );
-    let brief = Entry::brief(place("k"), object, Kind::Siblings);
+    let brief = KeyedObject::brief(place("k"), object, Kind::Siblings);
     assert_eq!(brief.live(NOW).map(|(size, _)| size), Some(40 * 300));
     for (entry, depth) in [(brief, Depth::Brief), (whole, Depth::Whole)] {
-        let bytes = postcard::to_vec(&Row::of(&entry, depth)).unwrap();
+        let bytes = postcard::to_vec(&WireRow::of(&entry, depth)).unwrap();
         assert!(
             entry.weight() >= bytes.len(),
             "{depth:?}: {} for {}",
@@ -359,7 +364,7 @@ fn a_strong_row_is_doubtful_unless_all_asked_owners_hold_the_same_and_have_promi
                 )
                 .unwrap();
         }
-        matches!(merging.step(), Step::Entry(entry) if entry.is_doubtful)
+        matches!(merging.step(), RowsStep::Entry(entry) if entry.is_doubtful)
     };
     assert!(!is_doubtful(Some((2, 2)), Some((2, 2))));
     for other in [None, Some((1, 1)), Some((2, 1)), Some((3, 2)), Some((3, 3))] {

@@ -53,7 +53,7 @@ impl Ballot {
 
 /// What the owners agree on.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct State {
+pub struct CellState {
     /// The value keeps the dot and stamp of its write, however often it is accepted again.
     pub value: Option<Sibling>,
     /// The last proposal of each recent proposer, and the operations that clients named. The oldest
@@ -68,7 +68,7 @@ pub struct State {
 pub struct Cell {
     pub promised: Ballot,
     pub accepted: Ballot,
-    pub state: State,
+    pub state: CellState,
 }
 
 /// The ballot that an object has promised, and the one that it has accepted.
@@ -110,7 +110,7 @@ impl Cell {
         Self {
             promised,
             accepted,
-            state: State {
+            state: CellState {
                 value: value.cloned(),
                 ops,
                 forgotten,
@@ -120,7 +120,7 @@ impl Cell {
     }
 
     pub fn into_object(self) -> Object {
-        let State {
+        let CellState {
             value,
             ops,
             forgotten,

@@ -9,7 +9,7 @@ use crate::queue::{ERROR_BYTES_MAX, GROUP_DEAD_JOBS_MAX, JOB_BYTES_MAX};
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
 const YEAR: u64 = 365 * 86_400_000;
-const TAKE: Step = Step::Take { lease_ms: 100 };
+const TAKE: QueueStep = QueueStep::Take { lease_ms: 100 };
 
 fn job(body: &[u8]) -> NewJob {
     NewJob {
@@ -25,22 +25,22 @@ fn job(body: &[u8]) -> NewJob {
 }
 
 /// The time is also the tag.
-fn at(row: &mut Row, now_ms: u64, step: &Step) -> Reply {
+fn at(row: &mut QueueRow, now_ms: u64, step: &QueueStep) -> Reply {
     row.advance(now_ms);
     row.apply(step, Tag(now_ms))
 }
 
-fn put(row: &mut Row, now_ms: u64, job: NewJob) {
-    at(row, now_ms, &Step::Put(job));
+fn put(row: &mut QueueRow, now_ms: u64, job: NewJob) {
+    at(row, now_ms, &QueueStep::Put(job));
 }
 
-fn order_all(row: &mut Row, now_ms: u64, command: JobCommand) -> Reply {
-    at(row, now_ms, &Step::Order(command, TargetJobs::All))
+fn order_all(row: &mut QueueRow, now_ms: u64, command: JobCommand) -> Reply {
+    at(row, now_ms, &QueueStep::Order(command, TargetJobs::All))
 }
 
 /// A row whose only job was put at time 1 and has a single try.
-fn row_with_one_try() -> Row {
-    let mut row = Row::default();
+fn row_with_one_try() -> QueueRow {
+    let mut row = QueueRow::default();
     put(
         &mut row,
         1,
@@ -52,7 +52,7 @@ fn row_with_one_try() -> Row {
     row
 }
 
-fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
+fn fail_next(row: &mut QueueRow, now_ms: u64, error: &str, retry: bool) {
     let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else {
         panic!("{row:?}")
     };
@@ -62,14 +62,14 @@ fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
         retry,
     };
     assert_eq!(
-        at(row, now_ms, &Step::Report { job, take, report }),
+        at(row, now_ms, &QueueStep::Report { job, take, report }),
         Reply::Noted
     );
 }
 
 #[test]
 fn a_row_and_a_receipt_keep_their_bytes() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(&mut row, 1, job(&[255]));
     fail_next(&mut row, 2, "no", false);
     let typed = NewJob {
@@ -90,7 +90,7 @@ fn a_row_and_a_receipt_keep_their_bytes() {
     row.displaced = 3;
     let golden = include_str!("golden_v1.json").trim_end();
     assert_eq!(String::from_utf8(row.encode().unwrap()).unwrap(), golden);
-    assert_eq!(Row::decode(golden.as_bytes()), Some(row));
+    assert_eq!(QueueRow::decode(golden.as_bytes()), Some(row));
     assert_eq!(
         Head::decode(golden.as_bytes()),
         Some(Head {
@@ -117,7 +117,7 @@ fn a_row_and_a_receipt_keep_their_bytes() {
 
 #[test]
 fn the_back_off_doubles_up_to_an_hour() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(
         &mut row,
         0,
@@ -145,8 +145,8 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
         (b'a', 1000),
         (b'a', 0),
     ] {
-        let put = Step::Put(job(&vec![byte; bytes]));
-        let mut row = Row::default();
+        let put = QueueStep::Put(job(&vec![byte; bytes]));
+        let mut row = QueueRow::default();
         let mut archived = 0;
         for now_ms in 0..40 {
             assert_eq!(at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
@@ -154,7 +154,7 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
             let overflow: Vec<_> = row.jobs_to_archive().iter().map(Job::fingerprint).collect();
             assert_eq!(row.due.is_some(), !overflow.is_empty());
             archived += overflow.len();
-            at(&mut row, now_ms, &Step::Evict(overflow));
+            at(&mut row, now_ms, &QueueStep::Evict(overflow));
         }
         assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
         assert_eq!(row.dead.len() + archived, 40);
@@ -173,7 +173,7 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
 
 #[test]
 fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(&mut row, 0, job(b"leased"));
     at(&mut row, YEAR, &TAKE);
     put(
@@ -196,7 +196,7 @@ fn a_clock_that_was_ahead_parks_no_job_and_revives_none() {
 
 #[test]
 fn a_clock_that_was_behind_shortens_no_delay() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(
         &mut row,
         YEAR,
@@ -212,8 +212,8 @@ fn a_clock_that_was_behind_shortens_no_delay() {
 
 #[test]
 fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl() {
-    let mut row = Row::default();
-    assert!((0..999).any(|now_ms| at(&mut row, now_ms, &Step::Put(job(b""))) == Reply::Full));
+    let mut row = QueueRow::default();
+    assert!((0..999).any(|now_ms| at(&mut row, now_ms, &QueueStep::Put(job(b""))) == Reply::Full));
     put(
         &mut row,
         5000,
@@ -232,7 +232,7 @@ fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl()
 fn a_release_gives_the_try_back_once() {
     let mut row = row_with_one_try();
     at(&mut row, 2, &TAKE);
-    let release = Step::Report {
+    let release = QueueStep::Report {
         job: Tag(1),
         take: Tag(2),
         report: Report::Release,
@@ -267,11 +267,11 @@ fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
 #[test]
 fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
     for bytes in [8 << 10, JOB_BYTES_MAX] {
-        let put = Step::Put(NewJob {
+        let put = QueueStep::Put(NewJob {
             ttl_ms: Some(YEAR),
             ..job(&vec![b'a'; bytes])
         });
-        let mut row = Row::default();
+        let mut row = QueueRow::default();
         let mut puts = 0;
         while row.apply(&put, Tag(puts)) != Reply::Full || !row.jobs.is_empty() {
             if row.jobs.last().is_some_and(|last| last.id == Tag(puts)) {
@@ -287,7 +287,7 @@ fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
 
 #[test]
 fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(&mut row, 1, job(b""));
     fail_next(&mut row, 2, "", false);
     let copy = archive::row_of(row.dead[0].clone()).dead.remove(0);
@@ -300,21 +300,21 @@ fn a_late_eviction_spares_a_job_that_was_retried_and_has_died_again() {
     );
 
     for now_ms in [3, 4] {
-        at(&mut row, now_ms, &Step::Revive(copy.to_json()));
+        at(&mut row, now_ms, &QueueStep::Revive(copy.to_json()));
         assert_eq!((row.jobs.len(), row.dead.len()), (1, 0));
     }
     fail_next(&mut row, 5, "", false);
     assert_eq!(
-        at(&mut row, 6, &Step::Evict(vec![copy.fingerprint()])),
+        at(&mut row, 6, &QueueStep::Evict(vec![copy.fingerprint()])),
         Reply::Ordered { jobs: 0, left: 0 }
     );
 }
 
 #[test]
 fn each_reserve_makes_a_full_group_longer() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     let sizes = [Reserve::None, Reserve::Single, Reserve::Double].map(|reserve| {
-        while at(&mut row, 1, &Step::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full {}
+        while at(&mut row, 1, &QueueStep::PutByJob(job(b""), Tag(2), reserve)) != Reply::Full {}
         row.jobs.len()
     });
     assert_eq!(sizes, [256, 288, 320]);
@@ -325,12 +325,12 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
     let mut row = row_with_one_try();
     for now_ms in [1000, 2000] {
         std::assert_matches!(
-            at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }),
+            at(&mut row, now_ms, &QueueStep::Lease { lease_ms: 100 }),
             Reply::Taken(LeasedJob { nth_try: 1, .. })
         );
     }
 
-    let charge = Step::Report {
+    let charge = QueueStep::Report {
         job: Tag(1),
         take: Tag(2000),
         report: Report::Charge {
@@ -346,7 +346,7 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
 
 #[test]
 fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
-    let mut fresh = Row::default();
+    let mut fresh = QueueRow::default();
     put(
         &mut fresh,
         YEAR,
@@ -373,7 +373,7 @@ fn a_disputed_clock_neither_expires_a_job_nor_ends_its_lease() {
 
 #[test]
 fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     put(&mut row, YEAR, job(b""));
     row.advance_to(ClusterTime {
         now_ms: 0,
@@ -387,7 +387,7 @@ fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
         retry: false,
     };
     row.apply(
-        &Step::Report {
+        &QueueStep::Report {
             job: Tag(YEAR),
             take: Tag(1),
             report,
@@ -399,7 +399,7 @@ fn a_slow_clock_does_not_shorten_the_retention_of_a_dead_job() {
 
 #[test]
 fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
-    let mut progress = Progress::default();
+    let mut progress = JobProgress::default();
     progress.add(Tag(7), "42");
     progress.add(Tag(8), &"x".repeat(32 << 10));
 
@@ -408,7 +408,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
     at(
         &mut row,
         3,
-        &Step::Report {
+        &QueueStep::Report {
             job: Tag(1),
             take: Tag(2),
             report: Report::Save(progress.clone()),
@@ -420,7 +420,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
         "{stored}"
     );
 
-    let mut row = Row::decode(stored.as_bytes()).unwrap();
+    let mut row = QueueRow::decode(stored.as_bytes()).unwrap();
     assert_eq!(
         order_all(&mut row, YEAR, JobCommand::Retry),
         Reply::Ordered { jobs: 1, left: 0 }
@@ -430,7 +430,7 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
 
 #[test]
 fn a_group_goes_behind_the_others_after_each_job() {
-    let mut row = Row::default();
+    let mut row = QueueRow::default();
     for now_ms in [1, 2] {
         put(&mut row, now_ms, job(b""));
     }
@@ -440,7 +440,7 @@ fn a_group_goes_behind_the_others_after_each_job() {
     at(
         &mut row,
         60,
-        &Step::Report {
+        &QueueStep::Report {
             job,
             take,
             report: Report::Done,
@@ -453,8 +453,8 @@ fn a_group_goes_behind_the_others_after_each_job() {
 
 #[test]
 fn a_job_keeps_its_device_in_the_stored_row() {
-    let mut row = Row::default();
-    at(&mut row, 1, &Step::PutByDevice(job(b""), Tag(0xab)));
+    let mut row = QueueRow::default();
+    at(&mut row, 1, &QueueStep::PutByDevice(job(b""), Tag(0xab)));
     let stored = String::from_utf8(row.encode().unwrap()).unwrap();
     assert!(
         stored.contains(r#""device":"00000000000000ab""#),
@@ -462,9 +462,9 @@ fn a_job_keeps_its_device_in_the_stored_row() {
     );
 
     let reply = at(
-        &mut Row::decode(stored.as_bytes()).unwrap(),
+        &mut QueueRow::decode(stored.as_bytes()).unwrap(),
         2,
-        &Step::Lease { lease_ms: 1000 },
+        &QueueStep::Lease { lease_ms: 1000 },
     );
     std::assert_matches!(
         reply,

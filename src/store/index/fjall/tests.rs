@@ -6,7 +6,7 @@ use std::time::Duration;
 use fjall::AbstractTree;
 
 use super::{FjallIndex, INDEX_MEMTABLE_BYTES};
-use crate::index::{Change, Index, manifest};
+use crate::index::{Index, IndexChange, manifest};
 use ringfort_base::time;
 
 fn create() -> (tempfile::TempDir, FjallIndex) {
@@ -176,7 +176,7 @@ fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
     let (_parent, index) = create();
     // Every fourth table triggers a compaction, which ends long before the next poll.
     for _ in 0..5 {
-        let changes = [Some(&b"1"[..]), None].map(|object| Change { key: b"a", object });
+        let changes = [Some(&b"1"[..]), None].map(|object| IndexChange { key: b"a", object });
         index.apply(&changes).unwrap();
         index.seal();
         index

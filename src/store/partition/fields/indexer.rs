@@ -24,7 +24,7 @@ use ringfort_proto::kv::rows::Partitions;
 use super::{Built, Fields, row};
 use crate::data_dir::{remove_dir, sync_parent};
 use crate::index::fjall::{FjallIndex, from_io};
-use crate::index::{Change, Index, IndexError};
+use crate::index::{Index, IndexChange, IndexError};
 use crate::partition::scan::end_of_bucket;
 
 const VERSION: u8 = 1;
@@ -148,9 +148,9 @@ impl Indexer {
     }
 
     fn write(&mut self, rows: &RowChanges) -> Result<(), IndexError> {
-        let mut changes: Vec<Change<'_>> = rows
+        let mut changes: Vec<IndexChange<'_>> = rows
             .iter()
-            .map(|(key, value)| Change {
+            .map(|(key, value)| IndexChange {
                 key,
                 object: value.as_ref().map(<[u8; 1]>::as_slice),
             })
@@ -183,7 +183,7 @@ impl Indexer {
     pub(crate) fn follow(
         &mut self,
         objects: &impl Index,
-        changes: &[Change<'_>],
+        changes: &[IndexChange<'_>],
         is_replay: bool,
         on_progress: &dyn Fn(),
     ) -> Result<(), IndexError> {
@@ -209,7 +209,7 @@ impl Indexer {
         &self,
         rows: &mut RowChanges,
         objects: &impl Index,
-        change: &Change<'_>,
+        change: &IndexChange<'_>,
         is_replay: bool,
     ) -> usize {
         let key = IndexKey::of_record(change.key);

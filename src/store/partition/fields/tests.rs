@@ -12,7 +12,7 @@ use ringfort_proto::kv::strong::cell::{self, Ballot};
 
 use super::indexer::Indexer;
 use super::*;
-use crate::index::Change;
+use crate::index::IndexChange;
 use crate::index::memory::MemoryIndex;
 
 const BUCKET: BucketId = BucketId(3);
@@ -60,7 +60,7 @@ impl Bench {
             })
             .encode(&index_key)
         });
-        let changes = [Change {
+        let changes = [IndexChange {
             key: index_key.as_bytes(),
             object: object.as_deref(),
         }];

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use super::{Delta, read_footprint};
 use crate::disk::Disk;
 use crate::index::fjall::{FjallIndex, from_io};
-use crate::index::{Change, Index, IndexError};
+use crate::index::{Index, IndexChange, IndexError};
 use crate::partition::{Store, StoreError};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
@@ -123,7 +123,7 @@ impl Unflushed {
         while !rest.is_empty() {
             let ((key, is_added), tail) =
                 postcard::take_from_bytes::<(&[u8], bool)>(rest).map_err(malformed)?;
-            changes.push(Change {
+            changes.push(IndexChange {
                 key,
                 object: is_added.then_some(&[]),
             });

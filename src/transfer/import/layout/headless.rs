@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::{Record, is_missing, is_number};
+use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
 const YEARS: std::ops::RangeInclusive<i64> = 1900..=2100;
@@ -15,7 +15,7 @@ const RECURRENCES_MIN: usize = 2;
 const HEX_ID_BYTES_MIN: usize = 8;
 
 /// Whether the row's numbers count up by one, as years or hours do in a header.
-pub(super) fn has_series(row: &Record) -> bool {
+pub(super) fn has_series(row: &SampleRow) -> bool {
     let fields = (0..row.width())
         .map(|index| row.field(index))
         .filter(|field| is_number(field));
@@ -69,11 +69,11 @@ fn pattern(field: &str) -> Option<String> {
 }
 
 /// `records` begins with the supposed header.
-pub(super) fn check(records: &[Record]) -> io::Result<()> {
+pub(super) fn check(records: &[SampleRow]) -> io::Result<()> {
     let Some((header, rows)) = records.split_first() else {
         return Ok(());
     };
-    let rows: Vec<&Record> = rows
+    let rows: Vec<&SampleRow> = rows
         .iter()
         .filter(|row| row.fields != header.fields)
         .collect();

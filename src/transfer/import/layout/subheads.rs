@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::{Record, is_missing, is_number};
+use super::{SampleRow, is_missing, is_number};
 use crate::import::text::content_error;
 
 /// How many rows below the header are checked for subheadings.
@@ -28,7 +28,7 @@ fn is_word(field: &str) -> bool {
 impl Subheads {
     /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may
     /// be the real header.
-    pub(super) fn find(records: &[Record], may_guess: bool) -> io::Result<Self> {
+    pub(super) fn find(records: &[SampleRow], may_guess: bool) -> io::Result<Self> {
         let Some((header, rows)) = records.split_first() else {
             return Ok(Self::default());
         };
@@ -40,13 +40,13 @@ impl Subheads {
         };
         let numeric: Vec<_> = (0..header.width()).filter(has_numbers).collect();
 
-        let words = |row: &Record| {
+        let words = |row: &SampleRow| {
             numeric
                 .iter()
                 .filter(|column| is_word(row.field(**column)))
                 .count()
         };
-        let is_heading = |row: &Record| {
+        let is_heading = |row: &SampleRow| {
             words(row) * 2 > numeric.len()
                 && !numeric.iter().any(|column| is_number(row.field(*column)))
         };
@@ -71,7 +71,7 @@ impl Subheads {
         // a data row may have words such as "offline" in place of its readings.
         let is_units =
             UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
-        let has_no_key = |row: &Record| matches!(row.field(0), "" | "[0]");
+        let has_no_key = |row: &SampleRow| matches!(row.field(0), "" | "[0]");
 
         let mut rows = 0;
         if index == 0 && is_units {

@@ -10,11 +10,11 @@ use crate::world::World;
 use ringfort_base::checksum;
 use ringfort_base::id::OpId;
 use ringfort_proto::app::row::Put;
-use ringfort_proto::paxos::operation::{Operation, Outcome};
+use ringfort_proto::paxos::operation::{Operation, OperationOutcome};
 use ringfort_proto::paxos::proposer::End;
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_proto::queue::options::JobOptions;
-use ringfort_proto::queue::step::{LeasedJob, NewJob, Reply, Report, Step};
+use ringfort_proto::queue::step::{LeasedJob, NewJob, QueueStep, Reply, Report};
 
 const GROUP_KEY: usize = OBJECTS;
 const GROUP: &str = "jobs";
@@ -27,7 +27,7 @@ pub(super) struct Jobs {
     acked: BTreeSet<u128>,
     /// Those whose call of their object has succeeded.
     worked: BTreeSet<u128>,
-    reports: Vec<Step>,
+    reports: Vec<QueueStep>,
 }
 
 pub(super) fn options() -> JobOptions {
@@ -65,7 +65,7 @@ impl Jobs {
                 delay_ms: 20,
             }
         };
-        self.reports.push(Step::Report {
+        self.reports.push(QueueStep::Report {
             job: job.job,
             take: job.take,
             report,
@@ -93,7 +93,7 @@ impl World {
         self.send_strong(
             client,
             GROUP_KEY,
-            Operation::Queue(Box::new(Step::Put(NewJob { name, ..job }))),
+            Operation::Queue(Box::new(QueueStep::Put(NewJob { name, ..job }))),
         );
     }
 
@@ -102,7 +102,7 @@ impl World {
         let step = match self.objects.jobs.reports.pop() {
             Some(report) => report,
             None if self.objects.jobs.check().is_err() && self.io.rng.chance(300_000) => {
-                Step::Lease { lease_ms: 1000 }
+                QueueStep::Lease { lease_ms: 1000 }
             }
             None => return false,
         };
@@ -111,7 +111,7 @@ impl World {
     }
 
     pub(super) fn worker_end(&mut self, client: usize, end: End) {
-        if let End::Done(Outcome::Stepped { reply, .. }) = end
+        if let End::Done(OperationOutcome::Stepped { reply, .. }) = end
             && let Reply::Taken(job) = *reply
         {
             self.objects.counts.jobs += 1;

@@ -64,7 +64,7 @@ pub(super) struct Person {
     pub(super) groups: Result<BTreeSet<String>, NoGroups>,
 }
 
-pub(super) enum Failure {
+pub(super) enum ProviderFailure {
     /// The provider fails, so nobody can sign in.
     Provider(String),
     /// The provider refuses the client. Some do so also for a redirect URI that they do not know.
@@ -106,7 +106,7 @@ pub enum ProviderError {
     NoSigningKey,
 }
 
-impl From<Arc<ProviderError>> for Failure {
+impl From<Arc<ProviderError>> for ProviderFailure {
     fn from(error: Arc<ProviderError>) -> Self {
         Self::Provider(error.to_string())
     }
@@ -240,9 +240,9 @@ impl Provider {
             .collect()
     }
 
-    fn client(&self, flow: &Flow) -> Result<Client, Failure> {
+    fn client(&self, flow: &Flow) -> Result<Client, ProviderFailure> {
         let redirect_url = RedirectUrl::new(flow.callback.clone())
-            .map_err(|error| Failure::Refused(error.to_string()))?;
+            .map_err(|error| ProviderFailure::Refused(error.to_string()))?;
         let secret = self
             .options
             .secret
@@ -267,7 +267,7 @@ impl Provider {
     }
 
     /// Where the browser goes to sign in.
-    pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, Failure> {
+    pub(super) fn sign_in_url(&self, flow: &Flow) -> Result<String, ProviderFailure> {
         // Some providers return the groups only for a scope of that name, and others refuse a scope
         // that they do not know.
         let is_offered = |name: &&str| {
@@ -306,11 +306,11 @@ impl Provider {
         Ok(url.into())
     }
 
-    pub(super) async fn redeem(&self, flow: &Flow, code: &str) -> Result<Tokens, Failure> {
+    pub(super) async fn redeem(&self, flow: &Flow, code: &str) -> Result<Tokens, ProviderFailure> {
         let client = self.client(flow)?;
         let [.., verifier] = flow.proofs();
         let request = client.exchange_code(AuthorizationCode::new(code.to_owned()));
-        let request = request.map_err(|error| Failure::Provider(error.to_string()))?;
+        let request = request.map_err(|error| ProviderFailure::Provider(error.to_string()))?;
         let response = request
             .set_pkce_verifier(PkceCodeVerifier::new(verifier))
             .request_async(&self.http_client)
@@ -330,7 +330,7 @@ impl Provider {
         response.map_err(|error| match error {
             RequestTokenError::ServerResponse(response) => match response.error() {
                 CoreErrorResponseType::InvalidGrant | CoreErrorResponseType::InvalidRequest => {
-                    Failure::Refused(format!(
+                    ProviderFailure::Refused(format!(
                         "the provider does not accept this code, which may be used or too old{}",
                         description(&response).unwrap_or_default()
                     ))
@@ -346,25 +346,31 @@ impl Provider {
                         description(&response).unwrap_or_default()
                     );
                     if *other == CoreErrorResponseType::UnauthorizedClient {
-                        Failure::UnauthorizedClient(why)
+                        ProviderFailure::UnauthorizedClient(why)
                     } else {
-                        Failure::Provider(why)
+                        ProviderFailure::Provider(why)
                     }
                 }
             },
-            RequestTokenError::Request(error) => Failure::Provider(error.to_string()),
+            RequestTokenError::Request(error) => ProviderFailure::Provider(error.to_string()),
             RequestTokenError::Parse(..) | RequestTokenError::Other(_) => {
-                Failure::Provider("the answer of its token endpoint cannot be read".to_owned())
+                ProviderFailure::Provider(
+                    "the answer of its token endpoint cannot be read".to_owned(),
+                )
             }
         })
     }
 
-    pub(super) async fn identify(&self, flow: &Flow, code: &str) -> Result<Person, Failure> {
+    pub(super) async fn identify(
+        &self,
+        flow: &Flow,
+        code: &str,
+    ) -> Result<Person, ProviderFailure> {
         let tokens = self.redeem(flow, code).await?;
 
         let refused = |error: TokenError| {
             let why = error.to_string();
-            Failure::Refused(format!("the provider's ID token is refused: {why:.400}"))
+            ProviderFailure::Refused(format!("the provider's ID token is refused: {why:.400}"))
         };
         let token = tokens
             .id_token
@@ -390,7 +396,7 @@ impl Provider {
                     } else {
                         "email_verified"
                     };
-                    return Err(Failure::Refused(format!(
+                    return Err(ProviderFailure::Refused(format!(
                         "the provider's user info fails: {why:.400}; it is asked because the ID token has no claim `{claim}`"
                     )));
                 }

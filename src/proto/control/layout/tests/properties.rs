@@ -94,8 +94,8 @@ impl World {
                 old: node,
                 new: other,
             }),
-            7 => Change::StagePlan,
-            8 => Change::ClearPlan,
+            7 => ClusterChange::StagePlan,
+            8 => ClusterChange::ClearPlan,
             9 | 10 => {
                 let version = self
                     .state
@@ -108,18 +108,18 @@ impl World {
                 } else {
                     BTreeSet::new()
                 };
-                Change::CommitPlan {
+                ClusterChange::CommitPlan {
                     version,
                     accept_loss,
                 }
             }
-            11 => Change::SetLayoutCommit(if b < 192 {
+            11 => ClusterChange::SetLayoutCommit(if b < 192 {
                 LayoutCommit::Auto
             } else {
                 LayoutCommit::Manual
             }),
-            12 => Change::Lost { node },
-            13 => Change::Alter {
+            12 => ClusterChange::Lost { node },
+            13 => ClusterChange::Alter {
                 node,
                 zone: Some(format!("z{}", b % 4)),
                 weight: Some(u32::from(c % 8)),
@@ -160,7 +160,7 @@ impl World {
                 });
                 let synced = lists.collect();
                 let adopted = self.state.layout.version.saturating_sub(u64::from(c / 128));
-                Change::Report {
+                ClusterChange::Report {
                     node,
                     adopted,
                     synced,
@@ -182,7 +182,7 @@ impl World {
         }
         let made_ms = self.at_ms;
         let replaces = (b & 64 == 0).then(|| self.pick(c));
-        self.apply(Command::Cluster(Change::Invite {
+        self.apply(Command::Cluster(ClusterChange::Invite {
             hash: [a; 32],
             made_ms,
             expires_ms: made_ms + 50,
@@ -198,12 +198,12 @@ impl World {
             at_ms: made_ms + u64::from(c % 64),
             ..admission(a, b)
         };
-        self.apply(Command::Cluster(Change::Admit(Box::new(admission))));
+        self.apply(Command::Cluster(ClusterChange::Admit(Box::new(admission))));
     }
 
     /// Trouble ends: everybody who lives does its part, and those who do not are given up.
     fn heal(&mut self) {
-        self.apply(Command::Cluster(Change::SetLayoutCommit(
+        self.apply(Command::Cluster(ClusterChange::SetLayoutCommit(
             LayoutCommit::Auto,
         )));
         for _ in 0..3 {

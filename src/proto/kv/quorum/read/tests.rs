@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Answer, Effect, Fanout, HEDGE_MS, Input, Read};
+use super::{Answer, Fanout, HEDGE_MS, Input, Read, ReadEffect};
 use crate::kv::bucket::Kind;
 use crate::kv::causal::Context;
 use crate::kv::fixtures::{dot, rule};
@@ -43,12 +43,12 @@ fn value(node: u64) -> Arc<Object> {
     })
 }
 
-fn effects(read: &mut Read) -> Vec<Effect> {
+fn effects(read: &mut Read) -> Vec<ReadEffect> {
     std::iter::from_fn(|| read.poll_effect()).collect()
 }
 
-fn found(object: &Arc<Object>) -> Effect {
-    Effect::Answer(Answer::Found(Some(Arc::clone(object))))
+fn found(object: &Arc<Object>) -> ReadEffect {
+    ReadEffect::Answer(Answer::Found(Some(Arc::clone(object))))
 }
 
 fn object(of: &Arc<Object>) -> Input {
@@ -59,8 +59,8 @@ fn digest(of: &Arc<Object>) -> Input {
     Input::Digest(Some(of.context.clone()))
 }
 
-fn write_back(to: u64, object: &Arc<Object>) -> Effect {
-    Effect::WriteBack {
+fn write_back(to: u64, object: &Arc<Object>) -> ReadEffect {
+    ReadEffect::WriteBack {
         to: NodeId(to),
         object: Arc::clone(object),
         round: 1,
@@ -71,10 +71,10 @@ fn write_back(to: u64, object: &Arc<Object>) -> Effect {
 fn one_owner_is_asked_for_the_object_the_others_in_short_and_r_that_agree_are_enough() {
     let mut read = usual();
     let value = value(1);
-    let ask = |id| Effect::AskDigest { to: NodeId(id) };
+    let ask = |id| ReadEffect::AskDigest { to: NodeId(id) };
     assert_eq!(
         effects(&mut read),
-        [Effect::AskObject { to: NodeId(1) }, ask(2), ask(3)]
+        [ReadEffect::AskObject { to: NodeId(1) }, ask(2), ask(3)]
     );
     read.handle(NodeId(1), object(&value), 1);
     assert_eq!(effects(&mut read), [], "one is not enough");
@@ -92,7 +92,10 @@ fn nothing_anywhere_is_an_answer_too() {
     let _asked = effects(&mut read);
     read.handle(NodeId(1), Input::Object(None), 1);
     read.handle(NodeId(2), Input::Digest(None), 1);
-    assert_eq!(effects(&mut read), [Effect::Answer(Answer::Found(None))]);
+    assert_eq!(
+        effects(&mut read),
+        [ReadEffect::Answer(Answer::Found(None))]
+    );
 }
 
 #[test]
@@ -102,7 +105,10 @@ fn a_value_that_only_one_owner_has_is_written_back_before_it_is_returned() {
     let _asked = effects(&mut read);
     read.handle(NodeId(1), Input::Object(None), 1);
     read.handle(NodeId(2), digest(&value), 1);
-    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(2) }]);
+    assert_eq!(
+        effects(&mut read),
+        [ReadEffect::AskObject { to: NodeId(2) }]
+    );
     read.handle(NodeId(2), object(&value), 2);
 
     assert_eq!(
@@ -121,7 +127,10 @@ fn concurrent_values_are_merged_and_settled_together() {
     let _asked = effects(&mut read);
     read.handle(NodeId(1), object(&one), 1);
     read.handle(NodeId(2), digest(&two), 1);
-    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(2) }]);
+    assert_eq!(
+        effects(&mut read),
+        [ReadEffect::AskObject { to: NodeId(2) }]
+    );
     read.handle(NodeId(2), object(&two), 2);
     let sent = effects(&mut read);
     assert_eq!(sent.len(), 3, "nobody has both: {sent:?}");
@@ -134,7 +143,7 @@ fn concurrent_values_are_merged_and_settled_together() {
     // An older answer that comes late takes nothing back.
     read.handle(NodeId(1), digest(&one), 3);
     let last = effects(&mut read);
-    let Some(Effect::Answer(Answer::Found(Some(both)))) = last.first() else {
+    let Some(ReadEffect::Answer(Answer::Found(Some(both)))) = last.first() else {
         panic!("{last:?}")
     };
     assert_eq!(both.siblings.len(), 2);
@@ -165,14 +174,17 @@ fn a_slow_owner_is_hedged_and_one_that_is_not_there_makes_room() {
     read.handle(NodeId(2), digest(&value), 1);
     read.handle(NodeId(3), digest(&value), 1);
     // Their objects are fetched: nobody waits for the first.
-    assert!(effects(&mut read).contains(&Effect::AskObject { to: NodeId(2) }));
+    assert!(effects(&mut read).contains(&ReadEffect::AskObject { to: NodeId(2) }));
     read.handle(NodeId(2), object(&value), 2);
     assert_eq!(effects(&mut read), [found(&value)]);
     let mut read = usual();
     let _asked = effects(&mut read);
     assert_eq!(read.poll_timeout(), Some(HEDGE_MS));
     read.handle_timeout(HEDGE_MS);
-    assert_eq!(effects(&mut read), [Effect::AskObject { to: NodeId(2) }]);
+    assert_eq!(
+        effects(&mut read),
+        [ReadEffect::AskObject { to: NodeId(2) }]
+    );
 }
 
 #[test]
@@ -183,7 +195,7 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_reported() {
     read.handle(NodeId(2), Input::Refused, 1);
     assert_eq!(
         effects(&mut read),
-        [Effect::Answer(Answer::NoQuorum {
+        [ReadEffect::Answer(Answer::NoQuorum {
             answered: 0,
             need: 2
         })]
@@ -197,7 +209,7 @@ fn too_few_owners_and_a_value_that_cannot_be_settled_are_reported() {
     read.handle(NodeId(2), Input::Digest(None), 1);
     assert_eq!(effects(&mut read), [write_back(2, &value)]);
     read.handle_timeout(DEADLINE);
-    assert_eq!(effects(&mut read), [Effect::Answer(Answer::NotSettled)]);
+    assert_eq!(effects(&mut read), [ReadEffect::Answer(Answer::NotSettled)]);
 }
 
 #[test]
@@ -206,12 +218,12 @@ fn a_read_of_an_older_epoch_restarts_without_a_result() {
     let _asked = effects(&mut read);
     read.handle(NodeId(1), object(&value(1)), 1);
     read.handle(NodeId(2), Input::Stale, 1);
-    assert_eq!(effects(&mut read), [Effect::Refresh]);
+    assert_eq!(effects(&mut read), [ReadEffect::Refresh]);
     read.handle(NodeId(3), digest(&value(1)), 2);
     assert!(
         !effects(&mut read)
             .iter()
-            .any(|effect| matches!(effect, Effect::Answer(_)))
+            .any(|effect| matches!(effect, ReadEffect::Answer(_)))
     );
 }
 
@@ -229,8 +241,8 @@ fn narrow(value: &Arc<Object>) -> Read {
     assert_eq!(
         effects(&mut read),
         [
-            Effect::AskObject { to: NodeId(1) },
-            Effect::AskDigest { to: NodeId(2) }
+            ReadEffect::AskObject { to: NodeId(1) },
+            ReadEffect::AskDigest { to: NodeId(2) }
         ]
     );
     read
@@ -258,7 +270,7 @@ fn a_narrow_read_asks_the_rest_when_an_owner_refuses_differs_or_is_late() {
             None => read.handle_timeout(HEDGE_MS),
         }
         assert!(
-            effects(&mut read).contains(&Effect::AskDigest { to: NodeId(3) }),
+            effects(&mut read).contains(&ReadEffect::AskDigest { to: NodeId(3) }),
             "{input:?}"
         );
     }

@@ -6,7 +6,7 @@ use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::proptest;
 
-use super::{Answer, Effect, Input, QUORUM_WAIT_MS, SILENT_MS, Write};
+use super::{Answer, Input, QUORUM_WAIT_MS, SILENT_MS, Write, WriteEffect};
 use crate::kv::causal::Dot;
 use crate::kv::fixtures::{dot, rule};
 use crate::kv::object::{Object, Stamp};
@@ -34,13 +34,13 @@ fn sent(rules: Vec<Quorum>, wins: Option<(Stamp, Dot)>) -> Write {
     write
 }
 
-fn effects(write: &mut Write) -> Vec<Effect> {
+fn effects(write: &mut Write) -> Vec<WriteEffect> {
     std::iter::from_fn(|| write.poll_effect()).collect()
 }
 
-fn asked(effects: &[Effect]) -> Vec<u64> {
-    let to = |effect: &Effect| {
-        if let Effect::Send { to, .. } = effect {
+fn asked(effects: &[WriteEffect]) -> Vec<u64> {
+    let to = |effect: &WriteEffect| {
+        if let WriteEffect::Send { to, .. } = effect {
             Some(to.0)
         } else {
             None
@@ -55,18 +55,18 @@ const fn held(round: u32, top: Option<(Stamp, Dot)>) -> Input {
 
 const HELD: Input = held(0, None);
 
-fn hint(to: u64) -> Effect {
-    Effect::Hint { to: NodeId(to) }
+fn hint(to: u64) -> WriteEffect {
+    WriteEffect::Hint { to: NodeId(to) }
 }
 
-fn ok(acked_by: &[u64]) -> Effect {
+fn ok(acked_by: &[u64]) -> WriteEffect {
     let acked_by = acked_by.iter().copied().map(NodeId).collect();
-    Effect::Answer(Answer::Ok { acked_by })
+    WriteEffect::Answer(Answer::Ok { acked_by })
 }
 
-fn unknown(acked_by: &[u64]) -> Effect {
+fn unknown(acked_by: &[u64]) -> WriteEffect {
     let acked_by = acked_by.iter().copied().map(NodeId).collect();
-    Effect::Answer(Answer::Unknown { acked_by })
+    WriteEffect::Answer(Answer::Unknown { acked_by })
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn a_stale_write_begins_again_under_the_newer_rules_and_keeps_what_is_held() {
     let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), Input::Stale, 1);
-    assert_eq!(effects(&mut write), [Effect::Refresh]);
+    assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
     write.restart(vec![rule([1, 4, 5], 2)], Arc::default(), 2);
     assert_eq!(asked(&effects(&mut write)), [4, 5]);
     write.handle(NodeId(4), HELD, 3);
@@ -134,7 +134,7 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
         write.handle(NodeId(2), Input::Stale, 1);
         write.handle(NodeId(1), HELD, 2);
         write.handle(NodeId(3), HELD, 2);
-        assert_eq!(effects(&mut write), [Effect::Refresh]);
+        assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
         write
     };
     let mut write = waiting();
@@ -181,7 +181,7 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
     write.handle_timeout(DEADLINE);
     let hints = effects(&mut write)
         .into_iter()
-        .filter(|effect| matches!(effect, Effect::Hint { .. }))
+        .filter(|effect| matches!(effect, WriteEffect::Hint { .. }))
         .count();
     assert_eq!(hints, 2);
 }
@@ -190,7 +190,7 @@ fn whoever_was_asked_and_does_not_hold_it_gets_a_hint() {
 fn an_owner_that_was_ahead_before_the_quorum_is_reported_later() {
     let mut write = sent(vec![rule(1..=3, 2)], None);
     write.handle(NodeId(3), Input::Stale, 1);
-    assert_eq!(effects(&mut write), [Effect::Refresh]);
+    assert_eq!(effects(&mut write), [WriteEffect::Refresh]);
     write.handle(NodeId(1), HELD, 2);
     write.handle(NodeId(2), HELD, 2);
     assert_eq!(effects(&mut write), [hint(3), ok(&[1, 2])]);
@@ -220,7 +220,10 @@ fn an_lww_write_that_meets_a_higher_stamp_is_minted_above_it_before_the_ack() {
         "a write that was answered before may be at the others only, with a higher stamp"
     );
     write.handle(NodeId(3), held(0, Some((Stamp(8), dot(3, 1)))), 1);
-    assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
+    assert_eq!(
+        effects(&mut write),
+        [WriteEffect::Remint { above: Stamp(9) }]
+    );
     let again = (Stamp(10), dot(1, 2));
     write.resend(Arc::new(Object::default()), again, 2);
     assert_eq!(asked(&effects(&mut write)), [2, 3], "all of them once more");
@@ -242,7 +245,10 @@ fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
     let mut write = sent(vec![rule(1..=3, 2)], Some((Stamp(5), dot(1, 1))));
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), held(0, Some((Stamp(9), dot(2, 4)))), 1);
-    assert_eq!(effects(&mut write), [Effect::Remint { above: Stamp(9) }]);
+    assert_eq!(
+        effects(&mut write),
+        [WriteEffect::Remint { above: Stamp(9) }]
+    );
     write.resend(Arc::new(Object::default()), (Stamp(10), dot(1, 2)), 2);
     let _asked = effects(&mut write);
     // Others have written meanwhile: they were under way when this one was, and may count as later.
@@ -302,7 +308,7 @@ proptest! {
                 _ => write.handle_timeout(now),
             }
             for effect in effects(&mut write) {
-                if let Effect::Answer(answer) = effect {
+                if let WriteEffect::Answer(answer) = effect {
                     answers += 1;
                     if let Answer::Ok { acked_by } = answer {
                         assert!(acked_by.iter().all(|owner| held.contains(owner)));
